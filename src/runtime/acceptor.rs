@@ -129,20 +129,26 @@ impl Acceptor {
             peers,
             routes_per_peer,
         } = listening_sockets;
+
         let limit = descriptors_max();
         let shards = doorbells.shards() as u64;
         // With JetStream, each shard has a replica link to each peer, and accepts one from it.
-        let stream_fds = store.map_or(0, |it| it.descriptors(shards) + 2 * peers * shards);
+        let stream_fds = store.map_or(0, |workers| {
+            workers.descriptors(shards) + 2 * peers * shards
+        });
         let base_reserve = (limit / 16).min(DESCRIPTORS_RESERVED);
         let reserved = base_reserve + peers * routes_per_peer + stream_fds;
-        let listener = |ListeningSocket { socket, kind, role }| Listener {
-            role,
-            socket,
-            kind,
-            is_armed: false,
-        };
+
         Acceptor {
-            listeners: sockets.into_iter().map(listener).collect(),
+            listeners: sockets
+                .into_iter()
+                .map(|ListeningSocket { socket, kind, role }| Listener {
+                    role,
+                    socket,
+                    kind,
+                    is_armed: false,
+                })
+                .collect(),
             assigned: vec![0; doorbells.shards()],
             doorbells,
             placer: loads.map(ConnectionPlacer::new),
@@ -167,7 +173,9 @@ impl Acceptor {
     pub(super) fn arm(&mut self, driver: &mut Driver) {
         self.retry_at = None;
         for (listener, id) in self.listeners.iter_mut().zip(0u8..) {
-            if let Some(socket) = listener.socket.as_ref().filter(|_| !listener.is_armed) {
+            if !listener.is_armed
+                && let Some(socket) = &listener.socket
+            {
                 driver.accept(socket.as_fd(), ListenerId(id));
                 listener.is_armed = true;
             }
@@ -201,8 +209,9 @@ impl Acceptor {
     /// Whether all listeners are closed, and the kernel has reported every connection that it has
     /// accepted.
     pub(super) fn has_stopped(&self) -> bool {
-        let is_closed = |listener: &Listener| listener.socket.is_none() && !listener.is_armed;
-        self.listeners.iter().all(is_closed)
+        self.listeners
+            .iter()
+            .all(|listener| listener.socket.is_none() && !listener.is_armed)
     }
 
     /// Sets the connection limit. If it is exceeded, each shard closes its newest connections, and
@@ -221,8 +230,10 @@ impl Acceptor {
         let excess = total
             .checked_sub(self.connections_max)
             .filter(|excess| *excess > 0)?;
+
         let text = format!("Closed {excess} connections to fall within max_connections");
         log.push(Record::new(Level::Info, text));
+
         let mut local_max = None;
         for (max_clients, shard) in counts_after_closing(active_counts, excess)
             .into_iter()
@@ -233,6 +244,7 @@ impl Acceptor {
                 local_max = Some(max_clients);
                 continue;
             }
+
             let mut unsent = Some(Directive::LimitClients(max_clients));
             // Retry until the directive fits, as the supervisor does. The shard is draining its
             // mailbox, so the wait is short.
@@ -241,6 +253,7 @@ impl Acceptor {
                 std::thread::yield_now();
             }
         }
+
         local_max
     }
 
@@ -270,6 +283,7 @@ impl Acceptor {
         log: &mut Vec<Record>,
     ) -> Option<NewConnection> {
         let listener = self.listeners.get(usize::from(id.0))?;
+
         match result {
             Ok(socket) if self.is_reserved(&socket) => {
                 self.report_descriptor_shortage(now, log);
@@ -333,10 +347,12 @@ impl Acceptor {
         let total: u64 = self.active_counts().map(|(active, _)| active).sum();
         let role = self.listeners[usize::from(accepted.listener.0)].role;
         let shard = self.choose_shard(role, has_tls, now);
+
         self.next_number += 1;
         let number = ClientNumber(self.next_number);
         let is_within_limit = total < self.connections_max || role == ListenerRole::Leafs;
         self.assigned[shard.index()] += 1;
+
         let origin = accepted.origin.clone();
         let arrival = NewConnection {
             accepted,
@@ -346,6 +362,7 @@ impl Acceptor {
         if shard == ShardId(0) {
             return Some(arrival);
         }
+
         if self
             .doorbells
             .try_send(shard, Directive::Adopt(arrival))
@@ -370,11 +387,13 @@ impl Acceptor {
 
         match &mut self.placer {
             Some(_) if may_be_mqtt => {
-                let counts = self.active_counts();
-                let rank = |(count, shard): &(u64, ShardId)| {
-                    ((*count).max(PACKED_MQTT_CLIENTS_MAX - 1), *shard)
-                };
-                counts.min_by_key(rank).expect("a server has a shard").1
+                let (_, shard) = self
+                    .active_counts()
+                    .min_by_key(|(count, shard)| {
+                        ((*count).max(PACKED_MQTT_CLIENTS_MAX - 1), *shard)
+                    })
+                    .expect("a server has a shard");
+                shard
             }
             Some(placer) => placer.choose_shard(has_tls, now),
             // Use round robin: a leaf node no longer counts as a connection once it has logged in,
@@ -435,10 +454,12 @@ impl Acceptor {
             text = format!("{text}; {}", descriptor_hint());
         }
         log.push(Record::new(Level::Error, text));
+
         if is_out_of_descriptors && self.spare_fd.take().is_some() {
             self.shed_pending_connections();
             self.spare_fd = open_spare_fd();
         }
+
         self.retry_at = Some(now.after(self.backoff));
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }

@@ -81,6 +81,7 @@ impl ChangeQueue {
             change.has_joined || change.is_leaf || previous > 0,
             "only who came goes"
         );
+
         let clients = if change.is_leaf {
             previous
         } else if change.has_joined {
@@ -91,6 +92,7 @@ impl ChangeQueue {
         if clients > 0 {
             self.clients.insert(change.account, clients);
         }
+
         if !change.has_subscribers {
             return;
         }
@@ -98,6 +100,7 @@ impl ChangeQueue {
             account: change.account,
             clients,
         };
+
         // There may be more accounts than the limit, and merging cannot go below one entry per
         // account. So merge again only once the queue has doubled.
         if self.changes.len() >= ACCOUNT_CHANGES_MAX.max(2 * self.merged_len) {

@@ -92,6 +92,7 @@ impl Doorbells {
                 stats: Mutex::default(),
             });
         }
+
         Ok((
             Doorbells {
                 shards: bells.into(),

@@ -55,12 +55,12 @@ impl DriverChoice {
             attempt_barrier: Barrier::new(usize::from(shards)),
             logger: logger.clone(),
         }));
+
         // With `io: epoll`, do not even probe, because a system call filter may kill the process
         // for it.
-        let obstacle = (requested != Io::Epoll)
-            .then(probe::find_obstacle)
-            .flatten();
-        if let Some(obstacle) = obstacle {
+        if requested != Io::Epoll
+            && let Some(obstacle) = probe::find_obstacle()
+        {
             let name = obstacle.name;
             let detail = obstacle.detail;
             let remedy = obstacle.remedy.unwrap_or_default();
@@ -92,20 +92,26 @@ impl DriverChoice {
         let deadline = Instant::now() + locked_memory_wait(requested);
         let should_try = self.chosen() == Io::IoUring && !gets_ring_later(shard, requested);
         let attempt = should_try.then(|| Engine::with_io_uring(deadline, shard));
+
         if requested == Io::Auto {
             if let Some(Err(error)) = &attempt {
                 self.fall_back(&format!("shard {shard}: {error}"), &remedy(error));
             }
             self.0.attempt_barrier.wait();
         }
-        match attempt.filter(|_| self.chosen() == Io::IoUring) {
-            Some(result) => {
-                result.map_err(|error| format!("has no ring: {error}; {}", remedy(&error)))
-            }
-            None => Engine::with_epoll().map_err(|error| {
-                format!("has no epoll: {error}; raise `ulimit -n`, or run fewer shards")
-            }),
+
+        // Another shard may have fallen back to epoll in the meantime.
+        if self.chosen() == Io::IoUring
+            && let Some(result) = attempt
+        {
+            return result.map_err(|error| format!("has no ring: {error}; {}", remedy(&error)));
         }
+
+        // Release an unused ring first, because epoll may need its descriptors.
+        drop(attempt);
+        Engine::with_epoll().map_err(|error| {
+            format!("has no epoll: {error}; raise `ulimit -n`, or run fewer shards")
+        })
     }
 
     /// Builds the ring for a shard that leaves standby. Logs the first failure.

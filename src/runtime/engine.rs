@@ -67,9 +67,10 @@ impl Engine {
     fn build(shard: ShardId, is_first: bool) -> io::Result<Engine> {
         // Build the ring first, because its errors are more informative than glommio's.
         let mut driver = Driver::with_io_uring()?;
-        if let Some(ring) = driver.ring().filter(|_| is_first) {
+        if is_first && let Some(ring) = driver.ring() {
             ring.check_lockable_memory::<PROBE_MEMORY>()?;
         }
+
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{shard}"))
             .io_memory(FILE_MEMORY)
@@ -118,6 +119,8 @@ pub(super) fn dry_run(shards: u8, requested: Io) -> (u8, Option<io::Error>) {
     let mut keepalives = Vec::new();
     let mut threads = Vec::new();
     let mut failure = None;
+
+    // Build the engines one after another, each on its own thread, and keep them all alive.
     for shard_index in 0..shards {
         let (result_tx, result_rx) = channel();
         let (keepalive_tx, keepalive_rx) = channel::<()>();
@@ -131,6 +134,7 @@ pub(super) fn dry_run(shards: u8, requested: Io) -> (u8, Option<io::Error>) {
             } else {
                 Engine::with_io_uring(deadline, ShardId(shard_index))
             };
+
             let (engine, outcome) = match result {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(error) => (None, Err(error)),
@@ -141,10 +145,12 @@ pub(super) fn dry_run(shards: u8, requested: Io) -> (u8, Option<io::Error>) {
             let _ = keepalive_rx.recv();
             drop(engine);
         });
+
         let outcome = spawned.and_then(|thread| {
             threads.push(thread);
-            let thread_exited = || io::Error::other("the thread has ended");
-            result_rx.recv().unwrap_or_else(|_| Err(thread_exited()))
+            result_rx
+                .recv()
+                .unwrap_or_else(|_| Err(io::Error::other("the thread has ended")))
         });
         keepalives.push(keepalive_tx);
         if let Err(error) = outcome {
@@ -152,11 +158,13 @@ pub(super) fn dry_run(shards: u8, requested: Io) -> (u8, Option<io::Error>) {
             break;
         }
     }
+
     drop(keepalives);
     for thread in threads {
         // A panic has already been reported on the thread itself.
         let _ = thread.join();
     }
+
     match failure {
         Some((built_count, error)) => (built_count, Some(error)),
         None => (shards, None),

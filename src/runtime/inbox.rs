@@ -176,9 +176,10 @@ impl InputQueue {
 
     /// Removes the last receive buffer, and returns it with its index.
     pub(super) fn take_last_buffer(&mut self, inbox: &mut Inbox) -> Option<(usize, ReceiveBuffer)> {
-        let is_buffer =
-            |part: &InputPart| matches!(part, InputPart::Received(Received::ReceiveBuffer(_)));
-        let index = self.parts.iter().rposition(is_buffer)?;
+        let index = self
+            .parts
+            .iter()
+            .rposition(|part| matches!(part, InputPart::Received(Received::ReceiveBuffer(_))))?;
         match self.parts.remove(index)? {
             InputPart::Received(Received::ReceiveBuffer(buffer)) => {
                 inbox.buffer_count -= 1;

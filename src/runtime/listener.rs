@@ -38,6 +38,7 @@ pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
             result => return result,
         }
     }
+
     let host = if is_wildcard {
         "0.0.0.0"
     } else {
@@ -83,6 +84,7 @@ fn open_address(address: SocketAddr, is_dual_stack: bool) -> io::Result<(OwnedFd
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::STREAM, flags, Some(ipproto::TCP))?;
+
     if address.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, !is_dual_stack)?;
     }
@@ -91,6 +93,7 @@ fn open_address(address: SocketAddr, is_dual_stack: bool) -> io::Result<(OwnedFd
     // The broker does its own batching, so Nagle's algorithm would only add delay. Accepted sockets
     // inherit the option, which saves a system call for each.
     sockopt::set_tcp_nodelay(&socket, true)?;
+
     retry_while_in_use(|| Ok(bind(&socket, &address)?))?;
     listen(&socket, BACKLOG)?;
     let local_address = SocketAddr::try_from(getsockname(&socket)?)?;

@@ -134,6 +134,7 @@ impl PendingChecks {
         if self.count == PASSWORD_CHECKS_MAX {
             self.drop_abandoned();
         }
+
         let source = job.check.origin();
         let queue_index = self.queues.iter().position(|queue| queue.source == source);
         if self.count == PASSWORD_CHECKS_MAX {
@@ -142,6 +143,7 @@ impl PendingChecks {
                 return false;
             }
         }
+
         self.count += 1;
         match queue_index {
             Some(index) => self.queues[index].jobs.push_back(job),

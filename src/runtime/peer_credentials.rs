@@ -32,12 +32,14 @@ pub(super) fn query(socket: BorrowedFd<'_>) -> io::Result<PeerCredentials> {
             &raw mut len,
         )
     };
+
     if status != 0 {
         return Err(io::Error::last_os_error());
     }
     if len != socklen(size_of::<libc::ucred>()) {
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     // SAFETY: the kernel has written the whole structure, which consists only of integers.
     let credentials = unsafe { credentials.assume_init() };
     Ok(PeerCredentials {
@@ -63,11 +65,13 @@ fn groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
                 &raw mut len,
             )
         };
+
         let count = len as usize / size_of::<libc::gid_t>();
         if status == 0 {
             groups.truncate(count);
             return Ok(groups);
         }
+
         let error = io::Error::last_os_error();
         // On `ERANGE`, the buffer was too small, and the kernel has returned the required size.
         if error.raw_os_error() != Some(libc::ERANGE)

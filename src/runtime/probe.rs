@@ -42,6 +42,7 @@ pub fn diagnose(
     requested: Io,
 ) -> Diagnosis {
     let (shards, shortfall_reason) = cores::shard_count(shards, memory_limit);
+
     let mut findings = Vec::new();
     let mut ring_count = 0;
     if requested != Io::Epoll {
@@ -53,15 +54,21 @@ pub fn diagnose(
             findings.push(dry_run_finding(shards, ring_count, error));
         }
     }
+
     // With `auto`, a problem with io_uring is only a warning, because epoll is the fallback.
-    let is_warning = |finding: &mut Finding| requested == Io::Auto && finding.remedy.is_some();
-    let warnings: Vec<Finding> = findings.extract_if(.., is_warning).collect();
+    let warnings: Vec<Finding> = findings
+        .extract_if(.., |finding| {
+            requested == Io::Auto && finding.remedy.is_some()
+        })
+        .collect();
+
     findings.push(check_placement(shards, pin));
     findings.extend(shortfall_reason.map(|detail| Finding {
         name: "memory",
         detail,
         remedy: None,
     }));
+
     // The server uses epoll if asked to, or if a shard that needs its ring at startup got none.
     if requested == Io::Epoll
         || !warnings.is_empty() && !engine::gets_ring_later(ShardId(ring_count), requested)
@@ -74,6 +81,7 @@ pub fn diagnose(
             remedy: None,
         });
     }
+
     Diagnosis { findings, warnings }
 }
 

@@ -44,6 +44,7 @@ pub(super) fn query(socket: BorrowedFd<'_>) -> Option<SendQueue> {
             &raw mut len,
         )
     };
+
     let written = info
         .get(..usize::try_from(len).ok()?)
         .filter(|_| status == 0)?;

@@ -372,6 +372,7 @@ impl Socket {
             let no_ancillary = &mut SendAncillaryBuffer::default();
             sendmsg(descriptor, &slices, no_ancillary, flags)
         };
+
         let sent = match load {
             Load::Framed { head, batch } => send_slices(head, batch),
             Load::Staged { bytes, .. } => send(bytes),
@@ -380,6 +381,7 @@ impl Socket {
                 None => send_slices(&[], batch),
             },
         };
+
         match sent {
             // Nothing can be sent right now.
             Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => Ok(0),

@@ -62,6 +62,7 @@ fn run(
         environment.logger.log(Record::new(Level::Warn, text));
     }
     scheduler::request_short_slices();
+
     let Engine { executor, driver } = environment.driver_choice.build(id)?;
     let acceptor = listening_sockets.map(|listening_sockets| {
         let Environment {
@@ -78,6 +79,7 @@ fn run(
         )
     });
     let mut pump = Pump::new(build_shard(), driver, directives, acceptor, environment);
+
     // The pump (the shard's event loop) is the executor's only task, and it blocks in its own ring,
     // so it never yields.
     let result = match executor {

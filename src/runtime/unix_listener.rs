@@ -47,8 +47,14 @@ pub struct UnixAddress<'a> {
 #[derive(Debug)]
 pub struct SocketFile {
     path: PathBuf,
-    /// The file's device and inode numbers, which tell it apart from a replacement.
-    identity: (u64, u64),
+    identity: FileIdentity,
+}
+
+/// Tells a file apart from a replacement at the same path.
+#[derive(Debug, PartialEq, Eq)]
+struct FileIdentity {
+    device: u64,
+    inode: u64,
 }
 
 impl Drop for SocketFile {
@@ -76,16 +82,19 @@ pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
     let group = address.group.map(group_number).transpose()?;
     let socket_address = SocketAddrUnix::new(address.path)?;
     retry_while_in_use(|| remove_stale_socket(address.path, &socket_address))?;
+
     let socket = socket()?;
     bind(&socket, &socket_address)?;
     let file = SocketFile {
         path: address.path.to_owned(),
         identity: identity(address.path)?,
     };
+
     fs::set_permissions(address.path, Permissions::from_mode(address.mode))?;
     if let Some(group) = group {
         set_group(address.path, group)?;
     }
+
     listen(&socket, BACKLOG)?;
     // Another server that started concurrently may have replaced the file before this one was
     // listening.
@@ -149,9 +158,12 @@ fn socket() -> io::Result<OwnedFd> {
     )?)
 }
 
-fn identity(path: &Path) -> io::Result<(u64, u64)> {
+fn identity(path: &Path) -> io::Result<FileIdentity> {
     let metadata = fs::symlink_metadata(path)?;
-    Ok((metadata.dev(), metadata.ino()))
+    Ok(FileIdentity {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+    })
 }
 
 fn group_number(group: &str) -> io::Result<u32> {

@@ -27,8 +27,15 @@ pub struct Loads {
     pub(super) shards: LoadTable,
     /// The load caused by each shard's streams.
     pub(super) streams: LoadTable,
-    /// The numbers of cores and shards, if there are fewer cores than shards.
-    core_share: Option<(u32, u32)>,
+    /// Set if there are fewer cores than shards.
+    core_share: Option<CoreShare>,
+}
+
+/// How many cores are shared by how many shards.
+#[derive(Clone, Copy, Debug)]
+struct CoreShare {
+    cores: u32,
+    shards: u32,
 }
 
 impl Loads {
@@ -38,7 +45,10 @@ impl Loads {
         Loads {
             shards: LoadTable::new(shards, LOAD_TTL),
             streams: LoadTable::new(shards, STREAM_LOAD_TTL),
-            core_share: cores.map(|cores| (cores.max(1).into(), shards.into())),
+            core_share: cores.map(|cores| CoreShare {
+                cores: cores.max(1).into(),
+                shards: shards.into(),
+            }),
         }
     }
 
@@ -52,7 +62,7 @@ impl Loads {
     pub(super) fn load_time(&self, now: MonoTime) -> MonoTime {
         match self.core_share {
             None => now,
-            Some((cores, shards)) => {
+            Some(CoreShare { cores, shards }) => {
                 MonoTime::from_duration(now.since(MonoTime::ZERO) * cores / shards)
             }
         }
@@ -95,9 +105,11 @@ impl LoadTable {
 
     /// The values of all shards, in order of ID.
     pub(super) fn read(&self, now: MonoTime) -> impl Iterator<Item = (ShardId, u64)> + Clone {
-        let load = move |entry: &Entry| entry.measured.get(now) + entry.expected.get(now);
-        let shards = (0..=u8::MAX).map(ShardId);
-        shards.zip(self.entries.iter().map(load))
+        let loads = self
+            .entries
+            .iter()
+            .map(move |entry| entry.measured.get(now) + entry.expected.get(now));
+        (0..=u8::MAX).map(ShardId).zip(loads)
     }
 }
 

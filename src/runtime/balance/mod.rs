@@ -230,6 +230,7 @@ impl Balancer {
             moves = plan.moves;
             self.traffic.add_recipients(&mut moves, connections);
         }
+
         self.traffic.clear();
         moves
     }
@@ -273,11 +274,14 @@ impl Balancer {
     ) -> Option<MovePlan> {
         let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
+
         let full_load = self.take_full_threshold(connections.message_counts());
         let is_full = load >= full_load
             && loads
                 .iter()
                 .any(|(_, other_load)| other_load + MIN_GAIN < load);
+
+        // Count the consecutive windows in which each condition has held.
         let streak = |windows: u32, condition| {
             if condition {
                 windows.saturating_add(1)
@@ -287,12 +291,18 @@ impl Balancer {
         };
         self.full_windows = streak(self.full_windows, is_full);
         self.saturated_windows = streak(self.saturated_windows, load >= SATURATED_LOAD);
+
         if now < self.next_decision_at {
             return None;
         }
+
+        // Merge this shard's connections into another shard, if it has had capacity for long
+        // enough.
         let merge_to = merge_target(self.shard, &loads);
         self.mergeable_windows = streak(self.mergeable_windows, merge_to.is_some());
-        if let Some(to) = merge_to.filter(|_| self.mergeable_windows >= MERGE_WINDOWS) {
+        if self.mergeable_windows >= MERGE_WINDOWS
+            && let Some(to) = merge_to
+        {
             let plan = MovePlan::merge(to, self.traffic.split_load(load, connections), connections);
             // Publish the reduced load now, so that later shards can use the capacity at once.
             let assigned_load: u64 = plan
@@ -302,6 +312,8 @@ impl Balancer {
             (self.loads.shards).write(self.shard, load.saturating_sub(assigned_load), now);
             return (!plan.moves.is_empty()).then_some(plan);
         }
+
+        // Otherwise shed load, if this shard has been full for long enough.
         if !is_full || !self.traffic.is_divisible() {
             return None;
         }
@@ -313,6 +325,7 @@ impl Balancer {
             // Without a spare core, separating subscribers from their publisher does not pay off.
             self.traffic.clear_sends();
         }
+
         let shares = self.traffic.split_load(load, connections);
         Some(MovePlan::shed_load(self.shard, &loads, shares, connections))
     }

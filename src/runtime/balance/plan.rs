@@ -39,9 +39,11 @@ impl MovePlan {
         let (_, own_load) = loads[shard.index()];
         let mut others = loads.to_vec();
         others.remove(shard.index());
+
         // Treat all nearly idle shards as equally loaded, so that they fill in order of ID. If each
         // got a little, they would soon merge again.
         others.sort_cold_by_key(|(other, load)| ((*load).max(MERGE_LOAD / 2), *other));
+
         let mut targets = Vec::new();
         let mut total_load = own_load;
         for ((other, load), shard_count) in others.into_iter().zip(2..) {
@@ -52,6 +54,7 @@ impl MovePlan {
                 break;
             }
         }
+
         // The target must end up at least `MIN_GAIN` below this shard's remaining load.
         let is_worthwhile = |target_load: u64, moved_load: u64| {
             target_load + moved_load + 1000 * MIN_GAIN <= 1000 * own_load
@@ -89,16 +92,20 @@ impl MovePlan {
         let mut moved_load = 0;
         let mut rejections = 0;
         for (id, share) in shares {
-            let is_at_limit = moves.len() == MAX_MOVES || rejections == MAX_REJECTIONS;
+            if moves.len() == MAX_MOVES || rejections == MAX_REJECTIONS {
+                break;
+            }
+
             let least_loaded = targets
                 .iter_mut()
-                .min_by_key(|it| it.load + it.assigned_load);
-            let Some(target) = least_loaded.filter(|_| !is_at_limit) else {
+                .min_by_key(|target| target.load + target.assigned_load);
+            let Some(target) = least_loaded else {
                 break;
             };
             if !is_worthwhile(target.load + target.assigned_load + share, moved_load) {
                 continue;
             }
+
             if connections.can_move(id, target.shard) {
                 moves.push((id, target.shard));
                 target.assigned_load += share;
@@ -107,6 +114,7 @@ impl MovePlan {
                 rejections += 1;
             }
         }
+
         MovePlan { moves, targets }
     }
 }

@@ -34,9 +34,13 @@ impl SpareCore {
         if (self.last_sample.as_ref()).is_some_and(|(at, _)| now.since(*at) < MIN_SAMPLE_INTERVAL) {
             return false;
         }
+
         let times = (self.read_idle_times)();
+        if times == IdleTimes::default() {
+            return true;
+        }
+
         let is_available = match &self.last_sample {
-            _ if times == IdleTimes::default() => return true,
             Some((at, previous)) if now.since(*at) <= MAX_SAMPLE_INTERVAL => times
                 .longest_since(previous)
                 .is_none_or(|idle| 2 * idle >= now.since(*at)),

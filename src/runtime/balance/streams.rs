@@ -93,6 +93,7 @@ impl StreamBalancer {
         let load = load_from_busy_time(std::mem::take(&mut self.busy_time), window);
         self.window_start = now;
         self.is_due = false;
+
         let steps: u64 = streams.iter().map(|(_, steps)| steps).sum();
         // In steps per 100 µs, so that a fully used core has about 15,000.
         self.loads
@@ -102,6 +103,7 @@ impl StreamBalancer {
         let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
         let merge_to = merge_target(self.shard, &loads);
+
         self.busy_windows = if load < BUSY_LOAD {
             0
         } else {
@@ -115,16 +117,19 @@ impl StreamBalancer {
         } else {
             0
         };
+
         let should_merge =
             self.mergeable_time >= MERGE_DELAY && self.active_windows >= ACTIVE_WINDOWS;
         streams.sort_cold_by_key(|(_, steps)| Reverse(*steps));
-        if let Some(to) = merge_to.filter(|_| should_merge) {
+        if should_merge && let Some(to) = merge_to {
             if !streams.is_empty() {
                 self.loads.shards.add_expected(to, load, now, WINDOW);
             }
             let moved = streams.into_iter().take(MAX_MOVES);
             return moved.map(|(stream, _)| (stream, to)).collect();
         }
+
+        // A shard that has been busy for long enough sheds streams to the least loaded one.
         if self.busy_windows < BUSY_WINDOWS {
             return Vec::new();
         }
@@ -137,6 +142,8 @@ impl StreamBalancer {
         let Some(((to, rate), _)) = least_loaded else {
             return Vec::new();
         };
+
+        // Move the busiest streams first, while this shard remains the busier of the two.
         let mut own_steps = steps;
         let mut other_work = rate * window_micros / 100;
         let mut moves = Vec::new();
@@ -149,6 +156,7 @@ impl StreamBalancer {
                 other_work += stream_steps;
             }
         }
+
         if !moves.is_empty() {
             // Restart the count, because the next window still includes some of these streams'
             // work.

@@ -81,6 +81,7 @@ impl Traffic {
                 publisher_weights.sent = publisher_weights.sent.saturating_add(sent);
             }
         }
+
         let weigh = |id: &ConnectionId| {
             let Weights { received, sent } = self.by_slot[id.slot.index()];
             let weight = u64::from(received) + u64::from(sent);
@@ -88,6 +89,8 @@ impl Traffic {
         };
         let mut shares: Vec<_> = self.active.iter().filter_map(weigh).collect();
         let total: u64 = shares.iter().map(|(_, weight)| weight).sum();
+
+        // Keep the heaviest connections, and scale their weights to shares of the load.
         if shares.len() > MAX_CANDIDATES {
             shares.select_nth_unstable_by_key(MAX_CANDIDATES, |(_, weight)| Reverse(*weight));
             shares.truncate(MAX_CANDIDATES);
@@ -119,12 +122,14 @@ impl Traffic {
         if followers.is_empty() {
             return;
         }
+
         for id in self.publishers().filter(|id| !moving.contains(&id.slot)) {
             followers.remove(&id.slot);
             if let Some(recipient) = connections.recipient_of(id) {
                 followers.remove(&recipient.slot);
             }
         }
+
         moves.extend(followers.into_values());
     }
 

@@ -164,6 +164,7 @@ impl Buffers {
         let free = self.free_stack.as_mut().and_then(Vec::pop);
         let id = free.ok_or(Errno::NOBUFS)?;
         self.is_referenced = true;
+
         let mut full_buffer = self.claim(id, BUFFER_BYTES as usize);
         match receive(self.bytes_mut(&mut full_buffer)) {
             Ok(len @ 1..) => Ok(Some(self.claim(id, len))),

@@ -158,12 +158,14 @@ impl Epoll {
         if let Some(failure) = self.failure.take() {
             return Err(failure.into());
         }
+
         for index in (0..self.listeners.len()).rev() {
             if self.listeners[index].is_ready {
                 self.accept_some(index);
             }
         }
         events.append(&mut self.completed);
+
         for _ in 0..self.ready.len().min(MAX_EVENTS) {
             let id = self.ready.pop_front();
             let Some(watched) = id.and_then(|id| watched(&mut self.connections, id)) else {
@@ -264,6 +266,7 @@ impl Epoll {
         if let Some(watched) = &self.connections[slot] {
             return assert_eq!(watched.id, id, "a slot has one socket at a time");
         }
+
         if let Err(error) = epoll::add(&self.epoll, socket, event_data(id), RECEIVE_FLAGS) {
             let error = Some(error);
             return self.completed.push(Event::ReceiveEnded { id, error });
@@ -304,6 +307,7 @@ impl Epoll {
             }
             return;
         }
+
         let entry = usize::try_from(data).ok();
         let Some(watched) = entry.and_then(|slot| self.connections.get_mut(slot)?.as_mut()) else {
             unreachable!("epoll reports the sockets that it watches");
@@ -353,6 +357,7 @@ impl Registration {
             if !self.is_ready() {
                 return;
             }
+
             let socket = borrowed(&self.socket);
             let read_len = self.oneshot_limit.map_or(BUFFER_BYTES, u32::from) as usize;
             let read_into = |buffer: &mut [u8]| {

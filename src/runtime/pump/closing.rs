@@ -44,34 +44,37 @@ impl ShardIo {
     /// Starts closing a connection whose session has ended. Its pending output is still sent, until
     /// a deadline.
     pub(super) fn start_close(&mut self, id: ConnectionId, reason: CloseReason) {
-        if let Some(socket) = self.sockets.get(id) {
-            if let Some(stages) = &mut socket.transport.stages {
-                stages.set_close_reason(reason.websocket_status(), &reason.to_string());
-            }
-            // Reset a link that is silent, replaced or ended by `-ERR`. Otherwise the kernel would
-            // keep sending its old messages, and nats-server might read them after newer ones from
-            // the next link.
-            let is_replaced_or_failed = matches!(
-                reason,
-                CloseReason::DuplicateRoute | CloseReason::ParseError
-            );
-            let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
-            if socket.transport.is_link && (is_replaced_or_failed || reason.is_unresponsive()) {
-                socket.transport.reset_on_close();
-                // Expire the deadline now, or a socket with a full send buffer would stay open
-                // while the rest of the outbox waits to be sent.
-                if socket
-                    .in_flight
-                    .as_ref()
-                    .is_some_and(|send| !send.in_kernel)
-                {
-                    deadline.expire_at(self.now);
-                }
-            }
-            socket.closing = Some(Box::new(deadline));
-            self.closing.connections.push_back(id);
-            self.discard_input(id);
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        if let Some(stages) = &mut socket.transport.stages {
+            stages.set_close_reason(reason.websocket_status(), &reason.to_string());
         }
+
+        // Reset a link that is silent, replaced or ended by `-ERR`. Otherwise the kernel would keep
+        // sending its old messages, and nats-server might read them after newer ones from the next
+        // link.
+        let is_replaced_or_failed = matches!(
+            reason,
+            CloseReason::DuplicateRoute | CloseReason::ParseError
+        );
+        let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
+        if socket.transport.is_link && (is_replaced_or_failed || reason.is_unresponsive()) {
+            socket.transport.reset_on_close();
+            // Expire the deadline now, or a socket with a full send buffer would stay open while
+            // the rest of the outbox waits to be sent.
+            if socket
+                .in_flight
+                .as_ref()
+                .is_some_and(|send| !send.in_kernel)
+            {
+                deadline.expire_at(self.now);
+            }
+        }
+
+        socket.closing = Some(Box::new(deadline));
+        self.closing.connections.push_back(id);
+        self.discard_input(id);
     }
 
     /// Lets the client of a closing connection finish what it is sending.
@@ -92,12 +95,14 @@ impl ShardIo {
             let Some(id) = self.closing.connections.pop_front() else {
                 break;
             };
+
             let pending = self.shard.pending(id);
             // Part of the connection's output may still be on another shard.
             let is_arriving = self.socket(id).is_arriving && !self.is_stopping;
             let has_output = is_arriving || pending > 0 || self.flush_close_frames(id);
             let socket = socket_of(&mut self.sockets, id);
             let is_draining = !self.is_stopping && socket.is_draining(self.now);
+
             // A stopping server does not wait for slow connections, even if they make progress.
             // Reporting `usize::MAX` hides any progress from the deadline.
             let pending_bytes = if self.is_stopping {
@@ -108,6 +113,7 @@ impl ShardIo {
             let deadline = socket.closing.as_mut();
             let is_expired =
                 deadline.is_some_and(|deadline| deadline.check_expired(self.now, pending_bytes));
+
             let in_kernel = socket.in_flight.as_ref().is_some_and(|send| send.in_kernel);
             if (has_output || is_draining) && !is_expired && !socket.transport.is_broken {
                 self.closing.connections.push_back(id);

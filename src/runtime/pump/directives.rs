@@ -54,6 +54,7 @@ impl Pump {
         if !self.mailbox.has_more && !self.io.doorbells.has_mail(id) {
             return false;
         }
+
         self.io.doorbells.clear_mail(id);
         self.mailbox.has_more = true;
         for _ in 0..MAX_DIRECTIVES_PER_TURN {
@@ -73,6 +74,7 @@ impl Pump {
         if directive.has_socket() {
             self.switch_to_ring();
         }
+
         let shard = &mut self.io.shard;
         match directive {
             Directive::Adopt(connection) => self.new_connections.push_back(connection),
@@ -190,21 +192,26 @@ impl Pump {
 
     /// Sends the reports for directives that have just completed.
     pub(super) fn send_pending_reports(&mut self) {
-        // A reload is done once all resulting subscription announcements have been pushed to the
-        // other shards.
         let shard = &self.io.shard;
-        let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
         if self.mailbox.stop_streams_done.is_some()
             && !shard.has_open_parcels()
             && !shard.has_moving_streams()
         {
             self.mailbox.stop_streams_done = None;
         }
-        if self.mailbox.unreported_reloads > 0 && shard.may_send() && !is_waiting() {
+
+        // A reload is done once all resulting subscription announcements have been pushed to the
+        // other shards.
+        if self.mailbox.unreported_reloads > 0
+            && shard.may_send()
+            && !shard.is_reloading()
+            && !shard.has_open_parcels()
+        {
             for _ in 0..std::mem::take(&mut self.mailbox.unreported_reloads) {
                 self.report(Report::Reloaded);
             }
         }
+
         // The listeners are closed once the kernel has reported the last accepted connection.
         let acceptor = self.acceptor.as_ref();
         if self.mailbox.owes_stopped_accepting && acceptor.is_some_and(Acceptor::has_stopped) {

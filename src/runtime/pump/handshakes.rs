@@ -39,10 +39,18 @@ pub(super) struct Handshakes {
     policies: ListenerPolicies,
     /// Connections whose handshakes can progress, in the order in which they became ready.
     ready: VecDeque<ConnectionId>,
-    /// The handshakes' timers, as deadline, slot and generation. Entries may be stale.
-    deadlines: BinaryHeap<Reverse<(MonoTime, Slot, u32)>>,
+    /// The handshakes' timers. Entries may be stale.
+    deadlines: BinaryHeap<Reverse<HandshakeTimer>>,
     /// When to log the number of throttled handshakes.
     log_throttled_at: Option<MonoTime>,
+}
+
+/// When the handshake of a connection times out. Timers are ordered by time first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HandshakeTimer {
+    at: MonoTime,
+    slot: Slot,
+    generation: u32,
 }
 
 impl Handshakes {
@@ -83,7 +91,7 @@ impl Handshakes {
 
     /// The earliest timer.
     pub(super) fn deadline(&self) -> Option<MonoTime> {
-        let handshake = self.deadlines.peek().map(|Reverse((at, ..))| *at);
+        let handshake = self.deadlines.peek().map(|Reverse(timer)| timer.at);
         [handshake, self.log_throttled_at]
             .into_iter()
             .flatten()
@@ -95,8 +103,9 @@ impl ShardIo {
     /// Runs handshakes for one time slice. Returns whether more are ready.
     #[inline]
     pub(super) fn run_handshakes(&mut self) -> bool {
-        let is_due = |at: MonoTime| at <= self.now;
-        if self.handshakes.ready.is_empty() && !self.handshakes.deadline().is_some_and(is_due) {
+        if self.handshakes.ready.is_empty()
+            && self.handshakes.deadline().is_none_or(|at| at > self.now)
+        {
             return false;
         }
         self.run_ready_handshakes()
@@ -112,6 +121,7 @@ impl ShardIo {
         {
             self.log_throttled();
         }
+
         let started_at = self.clock.now();
         // The last bytes of a handshake may carry messages, which must wait while the queues to
         // other shards are full.
@@ -128,7 +138,11 @@ impl ShardIo {
     }
 
     fn queue_due_handshakes(&mut self) {
-        while let Some(Reverse((at, slot, generation))) = self.handshakes.deadlines.peek().copied()
+        while let Some(&Reverse(HandshakeTimer {
+            at,
+            slot,
+            generation,
+        })) = self.handshakes.deadlines.peek()
         {
             if at > self.now {
                 return;
@@ -165,12 +179,17 @@ impl ShardIo {
         socket.is_handshake_queued = false;
         let stages = socket.stages()?;
         let old_deadline = stages.handshake()?.deadline();
+
         let step = stages.advance(self.now);
         let deadline = stages.handshake()?.deadline();
         if deadline != old_deadline {
-            let due = Reverse((deadline, id.slot, id.generation));
-            self.handshakes.deadlines.push(due);
+            self.handshakes.deadlines.push(Reverse(HandshakeTimer {
+                at: deadline,
+                slot: id.slot,
+                generation: id.generation,
+            }));
         }
+
         if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
@@ -182,11 +201,13 @@ impl ShardIo {
         let Some(mut stages) = self.socket(id).transport.stages.take() else {
             return;
         };
+
         let (info, rest) = stages.establish(established);
         if let Some(initial_greeting) = greeting {
             self.shard.greet(id, initial_greeting);
         }
         self.shard.open(id, info);
+
         let has_rest = !rest.is_empty();
         let rest = OwnedBytes::new(rest);
         // Bytes that followed the handshake must still pass through any remaining stages.
@@ -211,13 +232,13 @@ impl ShardIo {
         if self.socket(id).handshake().is_none() {
             return;
         }
+
         let error = match end {
             SocketEnd::Closed => None,
             SocketEnd::Broken(error) => Some(self.read_error(id, error)),
         };
-        let handshake = self.socket(id).handshake();
-        if let Some(rejection) =
-            handshake.and_then(|handshake| handshake.handle_disconnect(error.as_deref()))
+        if let Some(handshake) = self.socket(id).handshake()
+            && let Some(rejection) = handshake.handle_disconnect(error.as_deref())
         {
             self.reject_handshake(id, rejection);
         }
@@ -225,36 +246,27 @@ impl ShardIo {
 
     /// Formats a socket read error as Go does.
     fn read_error(&mut self, id: ConnectionId, error: Errno) -> String {
-        let addresses = self.socket(id).local_address().zip(
-            self.shard
-                .endpoint(id)
-                .map(|endpoint| endpoint.address().address()),
-        );
-        let addresses = addresses.map(|(local, peer)| format!(" {local}->{peer}"));
-        let reason = go_error(&error.into());
-        format!("read tcp{}: read: {reason}", addresses.unwrap_or_default())
+        let addresses = match (self.socket(id).local_address(), self.shard.endpoint(id)) {
+            (Some(local), Some(endpoint)) => format!(" {local}->{}", endpoint.address().address()),
+            _ => String::new(),
+        };
+        format!("read tcp{addresses}: read: {}", go_error(&error.into()))
     }
 
     fn reject_handshake(&mut self, id: ConnectionId, rejection: Rejection) {
         let cause = rejection.failure();
         let reason = match rejection {
             Rejection::Upgrade(text) => {
-                if let Some(address) = self
-                    .shard
-                    .endpoint(id)
-                    .map(|endpoint| endpoint.address().address())
-                {
+                if let Some(endpoint) = self.shard.endpoint(id) {
+                    let address = endpoint.address().address();
                     let text = format!("{address} - websocket handshake error: {text}");
                     self.log.push(Record::new(Level::Error, text));
                 }
                 CloseReason::ProtocolViolation
             }
             Rejection::ProxyHeader(text) => {
-                if let Some(address) = self
-                    .shard
-                    .endpoint(id)
-                    .map(|endpoint| endpoint.address().address())
-                {
+                if let Some(endpoint) = self.shard.endpoint(id) {
+                    let address = endpoint.address().address();
                     let text =
                         format!("Error reading PROXY protocol header from {address}: {text}");
                     self.log.push(Record::new(Level::Warn, text));
@@ -284,6 +296,7 @@ impl ShardIo {
                 CloseReason::TlsHandshakeFailure
             }
         };
+
         self.shard.reject(id, reason, cause);
     }
 

@@ -36,6 +36,7 @@ impl Pump {
         if has_more && !is_small_turn {
             return Ok(());
         }
+
         let now = self.io.clock.now();
         if let Some(balance) = &mut self.io.balancer {
             balance.record_idle(now);
@@ -45,6 +46,7 @@ impl Pump {
             self.io.stats.lingers += 1;
             return self.io.driver.linger(LINGER_ARRIVALS, max_wait);
         }
+
         if has_more {
             return Ok(());
         }
@@ -92,6 +94,7 @@ impl Pump {
             self.publishing = Publishing::WithSums;
             slept_at = self.io.clock.now();
         }
+
         self.io.stats.parks += 1;
         let has_published = self.publishing != Publishing::NotDue && self.publish_stats();
         self.io
@@ -102,10 +105,12 @@ impl Pump {
             let max_wait = max_wait.into_iter().chain(self.trimming.max_sleep()).min();
             self.io.driver.sleep(max_wait)?;
         }
+
         self.io.doorbells.wake_up(id);
         if has_published {
             self.io.doorbells.publish_stats(id, None);
         }
+
         let asleep = self.io.clock.now().since(slept_at);
         self.idle.record_sleep(asleep);
         self.trimming.record_sleep(asleep);

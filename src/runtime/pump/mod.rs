@@ -135,7 +135,8 @@ impl Pump {
             listener_policies,
             loads,
         } = environment;
-        let has_ring = driver.ring().is_some();
+        let needs_ring = driver.ring().is_none() && driver_choice.chosen() == Io::IoUring;
+
         Box::new(Pump {
             logger: logger.for_shard(shard.id()),
             store: store.map(|workers| Store::new(workers, shard.id())),
@@ -156,7 +157,7 @@ impl Pump {
             trimming: TrimSchedule::default(),
             growth: GrowthTracker::default(),
             publishing: Publishing::WithoutSums,
-            ring_source: Some(driver_choice).filter(|it| it.chosen() == Io::IoUring && !has_ring),
+            ring_source: needs_ring.then_some(driver_choice),
             rejection_logged_at: None,
         })
     }
@@ -167,23 +168,28 @@ impl Pump {
     /// If the driver fails.
     pub(super) fn run(&mut self) -> io::Result<()> {
         self.io.arm_doorbell();
+
         // Let streams announce their subjects before any shard has a client.
         self.turn()?;
         while (self.io.shard.has_jobs() || !self.io.shard.may_send()) && !self.io.is_stopping {
             self.turn()?;
         }
+
         let thread = ThreadId::current();
         self.reports.send(Report::Ready(self.io.id(), thread));
+
         loop {
             if self.ring_source.is_some() && !self.io.shard.is_unused() {
                 self.switch_to_ring();
             }
+
             let messages_before = self.io.shard.messages();
             let has_more = self.turn()?;
             // Check before idling, because nothing would wake the shard after its last turn.
             if self.is_finished() {
                 break;
             }
+
             let messages = self.io.shard.messages() - messages_before;
             if self
                 .trimming
@@ -193,6 +199,7 @@ impl Pump {
             }
             self.idle_after(has_more, messages)?;
         }
+
         self.report(Report::Stopped);
         Ok(())
     }
@@ -200,8 +207,9 @@ impl Pump {
     /// Switches a shard that was on standby from epoll to io_uring. Must be called before it has a
     /// socket.
     fn switch_to_ring(&mut self) {
-        let source = self.ring_source.take();
-        if let Some(ring_driver) = source.and_then(|it| it.build_deferred_ring(self.io.id())) {
+        if let Some(source) = self.ring_source.take()
+            && let Some(ring_driver) = source.build_deferred_ring(self.io.id())
+        {
             assert!(self.io.sockets.are_all_closed(), "epoll has a socket");
             self.io.driver = ring_driver;
             self.io.arm_doorbell();
@@ -292,6 +300,7 @@ impl Pump {
         if self.io.driver.submit_rejection().is_some() {
             self.log_submit_rejection();
         }
+
         let has_input = !events.is_empty() || self.io.shard.has_arrivals();
         self.io.defer_late_events(&mut events);
         for event in events.drain(..) {
@@ -312,6 +321,7 @@ impl Pump {
                 } => self.handle_accept(listener, result, is_last),
             }
         }
+
         self.events = events;
         Ok(has_input)
     }
@@ -325,12 +335,14 @@ impl Pump {
         let Some(acceptor) = &mut self.acceptor else {
             return;
         };
+
         let has_tls = self.io.handshakes.policy(listener).tls.is_some();
         let connection =
             acceptor.handle_accept(listener, result, has_tls, self.io.now, &mut self.io.log);
         if let Some(failure) = acceptor.take_failure() {
             self.io.shard.count_server_failure(failure);
         }
+
         if is_last {
             acceptor.handle_accept_ended(listener, &mut self.io.driver);
         }
@@ -403,12 +415,10 @@ impl Pump {
             Effect::Linked(id) => uncounted::convert_to_link(&mut self.io, id),
             Effect::MeasureSendQueue(id) => self.io.measure_send_queue(id),
             Effect::Compress(id, is_on) => {
-                let stages = self
-                    .io
-                    .sockets
-                    .get(id)
-                    .map(|socket| &mut socket.transport.stages);
-                if let Some(s2) = stages.and_then(|stages| stages.as_mut()?.s2()) {
+                if let Some(socket) = self.io.sockets.get(id)
+                    && let Some(stages) = &mut socket.transport.stages
+                    && let Some(s2) = stages.s2()
+                {
                     s2.set_compression(is_on);
                 }
             }
@@ -430,8 +440,9 @@ impl Pump {
             Check::GrantLookup(_) => {
                 // If the queue is full, the client gets an error for its message, but stays
                 // connected.
-                let rejected = self.lookup_jobs.try_send((login, check)).err();
-                if let Some((_, Check::GrantLookup(inquiry))) = rejected.map(|it| it.into_inner()) {
+                if let Err(rejected) = self.lookup_jobs.try_send((login, check))
+                    && let (_, Check::GrantLookup(inquiry)) = rejected.into_inner()
+                {
                     let result = CheckResult::GrantLookup(Box::new((
                         *inquiry,
                         GrantLookupResult::NoResponse,
@@ -444,6 +455,7 @@ impl Pump {
                 return self.reports.send(Report::LoadAccountForLogin(login, key));
             }
         };
+
         if !is_queued {
             self.io.shard.handle_check_dropped(connection);
         }
@@ -473,9 +485,10 @@ impl Pump {
     #[cold]
     fn log_submit_rejection(&mut self) {
         let now = self.io.now;
-        let is_due = |at: MonoTime| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL;
         if let Some(error) = self.io.driver.submit_rejection()
-            && self.rejection_logged_at.is_none_or(is_due)
+            && self
+                .rejection_logged_at
+                .is_none_or(|at| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL)
         {
             self.rejection_logged_at = Some(now);
             let error = io::Error::from(error);

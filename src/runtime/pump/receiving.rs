@@ -56,11 +56,13 @@ impl ShardIo {
         if let Some(balance) = &mut self.balancer {
             balance.record_received(id, len);
         }
+
         let Some(socket) = self.sockets.get(id) else {
             return self.driver.release_buffer(bytes);
         };
         socket.received_in_turn = self.stats.turns;
         self.activity.exchanges += u64::from(std::mem::take(&mut socket.was_sent_to));
+
         if socket.has_reader() {
             self.stats.reads += 1;
             self.bytes_since_idle += len;
@@ -69,6 +71,7 @@ impl ShardIo {
         } else {
             self.driver.release_buffer(bytes);
         }
+
         if is_last {
             self.handle_receive_ended(id, false);
         }
@@ -149,6 +152,7 @@ impl ShardIo {
             let Some(part) = socket.input.next(&mut self.inbox) else {
                 break;
             };
+
             let has_stages = socket.transport.stages.is_some();
             match part {
                 InputPart::Received(received) if has_stages => self.read_staged(id, received),
@@ -183,12 +187,14 @@ impl ShardIo {
                 InputPart::SocketEnded(end) => self.end_input(id, end),
                 InputPart::StreamEnded(reason) => self.shard.hang_up(id, reason),
             }
+
             self.flush_heavy();
             must_hold = self.shard.flood_weight() > flood_weight_max;
             if must_hold || self.shard.budget().is_spent() || self.shard.is_congested() {
                 break;
             }
         }
+
         let socket = socket_of(&mut self.sockets, id);
         // Rearm the receive if all input is consumed. Otherwise stop receiving until it is.
         if !self.inbox.finish_share(id, &mut socket.input, must_hold) {
@@ -208,12 +214,14 @@ impl ShardIo {
             Received::Copied(owned) => owned.rest_mut(),
         };
         let socket = socket_of(&mut self.sockets, id);
+
         if socket.handshake().is_some() {
             if self.handshakes.receive(socket, bytes) {
                 self.advance_handshake(id);
             }
             return release_buffer(received, &mut self.driver);
         }
+
         let Some(stages) = socket.stages() else {
             return release_buffer(received, &mut self.driver);
         };
@@ -225,6 +233,7 @@ impl ShardIo {
         if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
+
         if received.skip(decode_result.consumed) {
             self.put_back(id, InputPart::Received(received));
         } else {
@@ -239,6 +248,7 @@ impl ShardIo {
         let Some(stages) = socket.stages() else {
             return;
         };
+
         let mut session = SessionReader {
             shard: &mut self.shard,
             id,
@@ -247,6 +257,7 @@ impl ShardIo {
         if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
+
         if owned.skip(decode_result.consumed) {
             self.put_back(id, InputPart::Decrypted(owned));
         }
@@ -265,6 +276,7 @@ impl ShardIo {
             }
             return;
         }
+
         if let Some(reason) = end {
             self.queue_first(id, InputPart::StreamEnded(reason));
         }
@@ -386,6 +398,7 @@ impl ShardIo {
             // Deferred events hold buffers too, so the free count would be wrong.
             return;
         }
+
         let free = usize::from(BUFFER_COUNT) - self.inbox.buffer_count();
         let sockets = &mut self.sockets;
         let driver = &mut self.driver;
@@ -401,6 +414,7 @@ impl ShardIo {
             let Some(socket) = sockets.get(id).filter(needs_receive) else {
                 return false;
             };
+
             socket.is_receiving = true;
             socket.is_receive_cancelled = false;
             if self.shard.is_replication_under_pressure()

@@ -100,6 +100,7 @@ impl ShardIo {
         if self.shard.must_defer_send(id) {
             return;
         }
+
         let Some(batch) = self.shard.take_batch(id) else {
             return;
         };
@@ -119,6 +120,8 @@ impl ShardIo {
         let Some(stages) = &mut socket.transport.stages else {
             return;
         };
+
+        // Take the next batch, unless it is deferred or must wait for the next turn to be deflated.
         let batch = if self.shard.must_defer_send(id) {
             None
         } else if socket.deflated_in_turn == self.stats.turns && !self.codec.may_deflate() {
@@ -138,6 +141,7 @@ impl ShardIo {
             }
             return;
         };
+
         self.bytes_since_idle += batch.len();
         let mut bytes = self.staging.spare.pop().unwrap_or_default();
         // A small batch is copied instead, so that it is one slice and can go through the ring.
@@ -146,6 +150,7 @@ impl ShardIo {
         {
             return self.send_load(id, Load::Framed { head: bytes, batch }, may_defer);
         }
+
         if stages
             .seal(batch.slices(0), batch.len(), &mut self.codec, &mut bytes)
             .is_err()
@@ -155,6 +160,7 @@ impl ShardIo {
                 .log(id, Level::Error, "TLS keys have reached their usage limit");
             return self.shard.hang_up(id, CloseReason::WriteError);
         }
+
         batch.release_tails();
         let batch = Some(batch);
         let load = Load::Staged { bytes, batch };
@@ -173,12 +179,14 @@ impl ShardIo {
         if let Some(balance) = &mut self.balancer {
             balance.record_sent(id, load.len());
         }
+
         let socket = socket_of(&mut self.sockets, id);
         assert!(
             socket.in_flight.is_none(),
             "at most one load of a connection is in flight"
         );
         socket.was_sent_to = true;
+
         let ring_bytes = load
             .as_one_slice()
             .filter(|bytes| may_defer && bytes.len() <= MAX_RING_SEND_BYTES);
@@ -204,6 +212,7 @@ impl ShardIo {
         let Ok(sent) = socket.send_now(&load, offset) else {
             return self.handle_send_failure(id, load);
         };
+
         let progress = load.progress(offset, sent);
         if sent > 0 {
             self.shard.batch_progressed(id, progress.batch_bytes);
@@ -211,6 +220,8 @@ impl ShardIo {
         let Some(sent) = progress.rest_from else {
             return self.finish_send(id, load);
         };
+
+        // Keep the rest until the socket is writable.
         if let Load::Plain(batch) | Load::Framed { batch, .. } = &mut load {
             batch.copy_borrowed();
         }

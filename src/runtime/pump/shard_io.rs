@@ -129,6 +129,7 @@ impl ShardIo {
         // drained before them, and may have been pushed after the turn began.
         let clock = self.clock;
         self.shard.start_drain(|| clock.now());
+
         // The shard's time must be no earlier than its input. Otherwise, a process that was
         // suspended after the turn began would use a stale time, and could serve requests that
         // arrived during the suspension under an expired lease.
@@ -137,6 +138,7 @@ impl ShardIo {
         if let Some(wall) = clock.detect_step(self.shard.wall_clock(), self.now) {
             self.handle_clock_step(wall);
         }
+
         while self.shard.drain_next() {
             self.flush_heavy();
         }
@@ -189,20 +191,24 @@ impl ShardIo {
     pub(super) fn has_more_work(&self) -> bool {
         let can_release = self.inbox.has_held() && self.shard.flood_weight() == 0;
         let can_continue = (self.needs_lane_space() || can_release) && !self.shard.is_congested();
+
         // A connection that closed after the last flush may have resumed a paused publisher, and so
         // produced new output.
         let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
         let can_send = self.shard.has_output() || has_staged;
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
+
         // While the drain is waiting for another shard's messages, deferred events are not work
         // yet. That shard rings the doorbell when it pushes them.
         let has_deferred = !self.deferred_events.is_empty() && !self.shard.defers_input();
         let is_draining = self.shard.is_draining() || has_deferred;
+
         // Receives that this turn left unarmed cannot wake the shard, so another turn must arm
         // them.
         let has_buffers = self.deferred_events.is_empty()
             && self.inbox.buffer_count() < usize::from(BUFFER_COUNT);
         let can_rearm = !self.rearm_queue.is_empty() && has_buffers;
+
         can_continue || has_output || is_draining || can_rearm || self.closing.has_more()
     }
 
@@ -217,6 +223,7 @@ impl ShardIo {
             self.doorbells.count_departure(self.id());
             return;
         }
+
         let NewConnection {
             accepted:
                 Accepted {
@@ -231,6 +238,7 @@ impl ShardIo {
         let policy = self.handshakes.policy(listener);
         let has_stages = policy.has_stages() && relayed.is_none();
         let kind = policy.connection_type();
+
         // A plain client's session starts at once. Any other is only admitted, and opened after its
         // handshake.
         let id = match (is_within_limit, has_stages || relayed.is_some()) {
@@ -241,18 +249,20 @@ impl ShardIo {
                 self.shard.reject_over_limit(number, origin, kind, greeting)
             }
         };
+
+        // Set up the stages. A relayed connection has already completed its handshake.
         let mut transport = Transport::new(socket);
-        if let Some(RelayedHandshake { info, framing }) =
-            relayed.filter(|_| is_within_limit).map(|boxed| *boxed)
-        {
+        if is_within_limit && let Some(relayed) = relayed {
+            let RelayedHandshake { info, framing } = *relayed;
+            let upgrade = info.websocket.as_ref();
             transport.stages = framing.map(|framing| Box::new(Stages::relayed(framing)));
             self.shard.greet(
                 id,
                 Greeting {
                     tls: policy.tls_offer(),
-                    is_leaf: info.websocket.as_ref().is_some_and(|it| it.is_leaf),
-                    is_mqtt: info.websocket.as_ref().is_some_and(|it| it.is_mqtt),
-                    disable_s2: info.websocket.as_ref().is_some_and(|it| it.disable_s2),
+                    is_leaf: upgrade.is_some_and(|upgrade| upgrade.is_leaf),
+                    is_mqtt: upgrade.is_some_and(|upgrade| upgrade.is_mqtt),
+                    disable_s2: upgrade.is_some_and(|upgrade| upgrade.disable_s2),
                     ..Greeting::PLAIN
                 },
             );
@@ -260,6 +270,7 @@ impl ShardIo {
         } else if is_within_limit && has_stages {
             transport.stages = Some(Box::new(Stages::new(Arc::clone(policy))));
         }
+
         let socket = self.sockets.insert(id, transport);
         if is_within_limit {
             socket.is_receiving = true;

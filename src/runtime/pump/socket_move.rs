@@ -209,6 +209,7 @@ impl Migrations {
             }
             return;
         }
+
         let MovedConnection {
             session,
             transport,
@@ -252,6 +253,7 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
     if socket.is_receiving || socket.in_flight.is_some() {
         return Err(MoveError::Busy);
     }
+
     let session = io.shard.depart(id, to)?;
     let mut unread = std::mem::take(&mut socket.input);
     // Copy the unread bytes, because receive buffers stay on this shard.
@@ -261,6 +263,7 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
         io.driver.release_buffer(buffer);
     }
     unread.detach(&mut io.inbox);
+
     io.driver.release(socket.descriptor(), id);
     let transport = io.sockets.remove(id).ok_or(MoveError::NoSuchClient)?;
     if transport.is_counted {

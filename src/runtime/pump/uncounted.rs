@@ -27,11 +27,13 @@ pub(super) fn adopt_link<Info>(
     if io.is_stopping {
         return;
     }
+
     let id = adopt(&mut io.shard, link.info);
     let mut transport = Transport::new(link.socket);
     transport.stages = link.stages;
     transport.is_link = true;
     register(io, id, transport);
+
     if !link.decoded.is_empty() {
         // Process the other shards' messages first. These bytes may have arrived after this turn's
         // drain, and may depend on messages that it did not see.

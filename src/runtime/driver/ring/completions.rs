@@ -37,9 +37,11 @@ pub(super) fn to_event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event
         slot,
         generation: data as u32,
     };
+
     let is_last = !cqueue::more(entry.flags());
     let result =
         usize::try_from(entry.result()).map_err(|_| Errno::from_raw_os_error(-entry.result()));
+
     Some(match data >> 60 {
         kind if kind == RingOperation::Receive as u64 => {
             match (result, cqueue::buffer_select(entry.flags())) {

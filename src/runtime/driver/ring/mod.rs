@@ -77,12 +77,14 @@ impl Ring {
     pub(super) fn new() -> io::Result<(Ring, Buffers)> {
         let uring = builder().build(SQ_ENTRIES)?;
         let buffers = Buffers::register(&uring)?;
+
         let mut sleep_flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         // Since Linux 6.15, a thread can declare that it is not waiting for a disk. Without that,
         // idle shards make the machine look I/O-bound (`iowait`, `/proc/pressure/io`).
         if uring.params().is_feature_no_iowait() {
             sleep_flags |= EnterFlags::NO_IOWAIT;
         }
+
         let mut ring = Ring {
             uring,
             sleep_flags,
@@ -95,6 +97,7 @@ impl Ring {
             write_in_flight: None,
             completed_write: None,
         };
+
         // A system call filter may block `io_uring_enter` alone, so test it now.
         ring.enter(0)?;
         Ok((ring, buffers))
@@ -187,6 +190,7 @@ impl Ring {
             max_wait =
                 Some(max_wait.map_or(SUBMIT_RETRY_DELAY, |time| time.min(SUBMIT_RETRY_DELAY)));
         }
+
         let timespec = max_wait.map(Timespec::from);
         let mut args = SubmitArgs::new();
         if let Some(timespec) = &timespec {
@@ -194,6 +198,7 @@ impl Ring {
         }
         let queued = u32::try_from(queued).unwrap_or(SQ_ENTRIES);
         let completions = u32::try_from(completions).unwrap_or(CQ_ENTRIES);
+
         // SAFETY: `args` and its timespec match the flags, and outlive the call. Everything that
         // the submissions refer to is kept alive, as `queue` and `send` require.
         let result = unsafe {
@@ -216,6 +221,7 @@ impl Ring {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
         }
+
         let submissions = self.uring.submission();
         let is_queued = !submissions.is_empty();
         let has_deferred_work = submissions.taskrun() || submissions.cq_overflow();
@@ -223,10 +229,12 @@ impl Ring {
         if is_queued || has_deferred_work {
             self.submit()?;
         }
+
         if !self.pending_close.is_empty() && !self.has_queued() {
             // Dropping the descriptors closes them.
             self.pending_close.clear();
         }
+
         let completions = self.uring.completion();
         let is_empty = completions.is_empty();
         for entry in completions.take(MAX_REAPED) {
@@ -237,6 +245,7 @@ impl Ring {
             }
             events.extend(event);
         }
+
         self.is_taskrun_flag_stale =
             is_empty && has_deferred_work && self.uring.submission().taskrun();
         Ok(())
