@@ -1,47 +1,42 @@
 //! Parses and rewrites the publish headers that a stream interprets. *Hot path.*
 //!
-//! Names are case-sensitive, and the first of several headers with the same name wins. An empty
-//! value counts as absent.
+//! Names are case-sensitive. Of several headers with the same [`HeaderName`], the first wins, and
+//! an empty value counts as absent. [`header_value`] reads any header, by rules of its own.
 
 use std::borrow::Cow;
 use trunkline_protocols::protocol::headers;
 
-/// A header that a stream interprets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HeaderName {
-    Id,
-    ExpectedStream,
-    ExpectedLastSequence,
-    ExpectedLastSubjectSequence,
-    ExpectedLastSubjectSequenceSubject,
-    ExpectedLastId,
-    Rollup,
-    Ttl,
-    Increment,
-    Schedule,
-    ScheduleNext,
-    Scheduler,
-    Source,
-    BatchId,
+/// Defines [`HeaderName`] and [`NAMES`] from one table.
+macro_rules! header_names {
+    ($($variant:ident = $name:literal,)*) => {
+        /// A header that a stream interprets.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(super) enum HeaderName {
+            $($variant,)*
+        }
+
+        /// Indexed by [`HeaderName`].
+        const NAMES: &[&[u8]] = &[$($name,)*];
+    };
 }
 
-/// Indexed by [`HeaderName`].
-const NAMES: [&[u8]; 14] = [
-    b"Nats-Msg-Id",
-    b"Nats-Expected-Stream",
-    b"Nats-Expected-Last-Sequence",
-    b"Nats-Expected-Last-Subject-Sequence",
-    b"Nats-Expected-Last-Subject-Sequence-Subject",
-    b"Nats-Expected-Last-Msg-Id",
-    b"Nats-Rollup",
-    b"Nats-TTL",
-    b"Nats-Incr",
-    b"Nats-Schedule",
-    b"Nats-Schedule-Next",
-    b"Nats-Scheduler",
-    b"Nats-Stream-Source",
-    b"Nats-Batch-Id",
-];
+// A message with any of these needs the full checks, unless `id_if_plain` makes an exception.
+header_names! {
+    Id = b"Nats-Msg-Id",
+    ExpectedStream = b"Nats-Expected-Stream",
+    ExpectedLastSequence = b"Nats-Expected-Last-Sequence",
+    ExpectedLastSubjectSequence = b"Nats-Expected-Last-Subject-Sequence",
+    ExpectedLastSubjectSequenceSubject = b"Nats-Expected-Last-Subject-Sequence-Subject",
+    ExpectedLastId = b"Nats-Expected-Last-Msg-Id",
+    Rollup = b"Nats-Rollup",
+    Ttl = b"Nats-TTL",
+    Increment = b"Nats-Incr",
+    Schedule = b"Nats-Schedule",
+    ScheduleNext = b"Nats-Schedule-Next",
+    Scheduler = b"Nats-Scheduler",
+    Source = b"Nats-Stream-Source",
+    BatchId = b"Nats-Batch-Id",
+}
 
 /// The header that the server itself adds to messages that cross a service import.
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
@@ -53,7 +48,8 @@ const VERSION: &[u8] = b"NATS/1.0";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PublishHeaders<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
-    /// The server's description of a publisher in another account. It is not stored.
+    /// The server's description of a publisher in another account. It is not stored. If the header
+    /// is repeated, this is its last value.
     pub(super) requester: Option<&'a [u8]>,
 }
 
@@ -70,12 +66,10 @@ impl<'a> PublishHeaders<'a> {
             if !line.starts_with(b"Nats-") {
                 continue;
             }
-            let Some(colon) = memchr::memchr(b':', line) else {
+            let Some((name, value)) = split_line(line) else {
                 continue;
             };
 
-            let name = &line[..colon];
-            let value = trim_leading_spaces(&line[colon + 1..]);
             match NAMES.iter().position(|known_name| *known_name == name) {
                 Some(index) => _ = publish_headers.values[index].get_or_insert(value),
                 None if name == REQUEST_INFO => publish_headers.requester = Some(value),
@@ -115,8 +109,9 @@ impl<'a> PublishHeaders<'a> {
     }
 }
 
-/// Returns the value of the first header with this name, which need not be a [`HeaderName`]. An
-/// empty value counts as present.
+/// Returns the value of the first header with this name. It uses the protocol's general parser,
+/// which trims white space at both ends and keeps an empty value. [`PublishHeaders::get`] trims
+/// only leading spaces, so that a trailing space is part of a message ID.
 #[inline]
 pub(super) fn header_value<'a>(block: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let (_, value) = headers::iter(block).find(|(key, _)| *key == name.as_bytes())?;
@@ -136,6 +131,8 @@ pub fn idempotency_id(block: &[u8]) -> Option<&[u8]> {
 /// Returns the message ID if the headers are plain: they can be stored unchanged, and the only
 /// known ones are `Nats-Msg-Id` and a `Nats-Expected-Stream` that equals `stream`. The ID is empty
 /// if the message has none.
+///
+/// This is the fast path's shortcut for [`PublishHeaders::parse`], and must find the same ID.
 #[inline]
 pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]> {
     let mut rest = block.strip_prefix(b"NATS/1.0\r\n")?;
@@ -157,13 +154,6 @@ pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]>
         }
     }
     Some(id.unwrap_or_default())
-}
-
-/// Returns the value of a header line, if it has this name.
-#[inline(always)]
-fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    let value = line.strip_prefix(name)?.strip_prefix(b":")?;
-    Some(trim_leading_spaces(value))
 }
 
 /// Returns the headers as they are stored: without a status, and without `Nats-Request-Info`.
@@ -256,11 +246,6 @@ pub(super) fn extended(block: &[u8], headers: &[(&str, &[u8])]) -> Vec<u8> {
     out
 }
 
-fn is_named(line: &[u8], name: &[u8]) -> bool {
-    line.strip_prefix(name)
-        .is_some_and(|rest| rest.starts_with(b":"))
-}
-
 /// Returns `block` without its status and without the headers called `name`. The result is empty if
 /// no header remains.
 fn without_header(block: &[u8], name: &[u8]) -> Vec<u8> {
@@ -293,6 +278,25 @@ fn next_line<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (line, after) = rest.split_at(memchr::memchr(b'\n', rest)?);
     *rest = &after[1..];
     Some(line.strip_suffix(b"\r").unwrap_or(line))
+}
+
+/// Splits a header line into its name and its value.
+#[inline(always)]
+fn split_line(line: &[u8]) -> Option<(&[u8], &[u8])> {
+    let colon = memchr::memchr(b':', line)?;
+    Some((&line[..colon], trim_leading_spaces(&line[colon + 1..])))
+}
+
+/// Returns the same value as [`split_line`] if the line has this name, without searching for the
+/// colon.
+#[inline(always)]
+fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    let value = line.strip_prefix(name)?.strip_prefix(b":")?;
+    Some(trim_leading_spaces(value))
+}
+
+fn is_named(line: &[u8], name: &[u8]) -> bool {
+    value_of(line, name).is_some()
 }
 
 fn trim_leading_spaces(value: &[u8]) -> &[u8] {

@@ -11,6 +11,7 @@ use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time, UnknownFields};
 use crate::stream::Request;
 use crate::stream::admission::NotAccepted;
+use crate::stream::headers::header_value;
 use crate::stream::saved::Created;
 use crate::stream::sourcing::{CopyMark, IDENTITY_HEADER, SOURCE_PREFIX, identity_of};
 use trunkline_protocols::protocol::headers;
@@ -18,8 +19,7 @@ use trunkline_protocols::protocol::headers;
 /// Returns the stream identity that a request expects. The identity is derived from the stream's
 /// creation time. An empty value expects none, and only asks the stream to report it.
 pub(super) fn expected_identity<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
-    let mut fields = headers::iter(request.headers);
-    fields.find_map(|(name, value)| (name == IDENTITY_HEADER.as_bytes()).then_some(value))
+    header_value(request.headers, IDENTITY_HEADER)
 }
 
 /// Removes the start sequence from the definition of a source's consumer, for a stream that
