@@ -8,6 +8,7 @@ use crate::stream::Publication;
 use crate::stream::headers::{self, HeaderName, PublishHeaders};
 use crate::stream::timers::Lifetime;
 use std::borrow::Cow;
+use trunkline_api::ledger::Cause;
 use trunkline_base::budget::{Meter, cost};
 use trunkline_base::subject::Subject;
 use trunkline_log::{NewMessage, Storage};
@@ -24,6 +25,8 @@ pub(in crate::stream) struct CheckedMessage<'a> {
     /// `None` if the TTL header is invalid.
     pub(in crate::stream) lifetime: Option<Lifetime>,
     pub(in crate::stream) rollup: Option<Rollup>,
+    /// The cause under which the ledger counts the messages that the rollup removes.
+    pub(in crate::stream) rollup_cause: Cause,
     pub(in crate::stream) has_schedule: bool,
     /// The subject of the schedule that this message cancels.
     pub(in crate::stream) cancels_schedule: Option<&'a [u8]>,
@@ -84,6 +87,7 @@ impl<'a> CheckedMessage<'a> {
             publish_headers,
             lifetime,
             rollup,
+            rollup_cause: Cause::Rollup,
             has_schedule,
             cancels_schedule: context.schedule_removed_by(publish_headers),
             has_interest: context.has_interest(message.subject.as_bytes()),

@@ -8,6 +8,7 @@ use crate::stream::Publication;
 use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::scan::still_matches;
 use crate::stream::timers::{Lifetime, Schedules, check_schedule};
+use trunkline_api::ledger::Cause;
 use trunkline_base::budget::{MeterLimit, cost};
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, is_pedantic_publish};
@@ -35,7 +36,8 @@ pub(in crate::stream) enum MessageOrigin {
     /// A scheduled message that is due.
     Schedule,
     /// A delete marker. Its subject comes from a stored message, so it is already transformed.
-    Marker,
+    /// Holds why the message that it replaces is removed.
+    Marker(Cause),
     /// The mirrored stream. Like a source, it has already checked the headers.
     Mirror,
     Source,
@@ -117,6 +119,7 @@ impl PublishChecks<'_> {
     }
 
     /// Checks the sequences that the client expects, which implements compare-and-set.
+    /// `BatchView::check_sequences` does this for batches, with other errors and in another order.
     fn check_expected_sequences(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
         let pattern = publish_headers.get(HeaderName::ExpectedLastSubjectSequenceSubject);

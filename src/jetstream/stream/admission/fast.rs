@@ -47,6 +47,7 @@ pub(in crate::stream) struct FastBatch {
     pub(in crate::stream) progress: BatchProgress,
     /// When the batch times out, unless another message arrives.
     expires_at: u64,
+    /// `false` while the batch's ID is in `FastBatches::unsaved`, so that it is added only once.
     is_saved: bool,
 }
 

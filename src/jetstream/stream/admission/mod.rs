@@ -59,7 +59,7 @@ use quota::Arrival;
 use removed_ids::RemovedIds;
 use rewrites::Rewrites;
 use std::fmt::Debug;
-use trunkline_api::ledger::Cause;
+use trunkline_base::subject::Subject;
 use trunkline_log::buffers::IDLE_CAPACITY_BYTES;
 use trunkline_log::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use view::BatchView;
@@ -95,8 +95,6 @@ pub(super) struct Admission {
     /// The number of messages that were rejected because the stream was too busy, and that have not
     /// been counted in the account's stats yet.
     pub(super) busy_rejections: u64,
-    /// While a delete marker is being stored: why the message that it replaces is removed.
-    pub(super) marker_cause: Option<Cause>,
 }
 
 /// A read-only view of the stream, for the checks.
@@ -140,6 +138,14 @@ const FILE_RECORD_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of a message's headers, as in nats-server.
 const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
 
+/// Whether a subject exceeds [`STORED_TOKENS_MAX`].
+#[inline]
+pub(super) fn has_too_many_tokens(subject: Subject<'_>) -> bool {
+    // Counting is only necessary if the subject has more bytes than the token limit.
+    let is_long = subject.as_bytes().len() > STORED_TOKENS_MAX;
+    is_long && subject.tokens().nth(STORED_TOKENS_MAX).is_some()
+}
+
 impl From<ApiError> for NotAccepted {
     fn from(error: ApiError) -> NotAccepted {
         NotAccepted::Rejected(error)
@@ -180,7 +186,6 @@ impl Admission {
             backlog: Backlog::default(),
             acks: PublishAcks::new(&config.name, &server.domain),
             busy_rejections: 0,
-            marker_cause: None,
         }
     }
 
@@ -234,19 +239,21 @@ impl Admission {
         self.last_id.shrink_to(IDLE_CAPACITY_BYTES);
     }
 
-    /// Records the ID of a message that was assigned a sequence.
+    /// Records the ID of a message that was assigned a sequence. For plain publishes,
+    /// `Intake::store_until_ceiling` does the same together with the search for a duplicate.
     #[inline]
-    pub(super) fn record_stored(
+    pub(super) fn record_id(
         &mut self,
-        checked: &CheckedMessage<'_>,
+        id: Option<&[u8]>,
         sequence: Sequence,
+        time: u64,
         window: Nanos,
     ) {
         self.last_id.clear();
-        if let Some(id) = checked.publish_headers.get(HeaderName::Id) {
+        if let Some(id) = id {
             self.last_id.extend_from_slice(id);
             if window != Nanos::ZERO {
-                self.ids.insert(id, sequence, checked.time);
+                self.ids.insert(id, sequence, time);
             }
         }
     }
@@ -322,6 +329,9 @@ impl Admission {
             .next_value(context, subject, publish_headers, None)?;
         let mut checked =
             CheckedMessage::new(context, message, publish_headers, rollup, has_schedule);
+        if let MessageOrigin::Marker(cause) = origin {
+            checked.rollup_cause = cause;
+        }
         if let Some(value) = value {
             checked.set_counter_value(value.to_decimal(), &context.log.meter);
             if origin != MessageOrigin::Source {
@@ -470,7 +480,6 @@ impl Admission {
             last_id: _,
             acks: _,
             busy_rejections: _,
-            marker_cause: _,
         } = self;
 
         ids.check_invariants();

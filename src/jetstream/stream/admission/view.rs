@@ -145,6 +145,7 @@ impl BatchView {
     }
 
     /// Rejects the batch if it would exceed the limits of a stream that discards new messages.
+    /// Unlike `Limits::rejection_reason`, it gives no credit for a message that is replaced.
     pub(super) fn check_limits(
         &self,
         checks: &PublishChecks<'_>,

@@ -5,7 +5,7 @@ use crate::consumer::BASE_BYTES;
 use crate::consumer::config::{self, ConsumerConfig};
 use crate::errors::{self, ApiError};
 use crate::stream::Quota;
-use crate::stream::admission::STORED_TOKENS_MAX;
+use crate::stream::admission::has_too_many_tokens;
 use crate::stream::core::Core;
 use std::fmt::Display;
 use trunkline_base::subject::{Subject, has_white_space};
@@ -88,7 +88,7 @@ pub(super) fn check_consumer(
 pub(super) fn check_subject(name: &[u8], sequence: Sequence) -> Result<Subject<'_>, ApiError> {
     if let Some(subject) = Subject::new(name)
         && !has_white_space(name)
-        && (name.len() <= STORED_TOKENS_MAX || subject.tokens().nth(STORED_TOKENS_MAX).is_none())
+        && !has_too_many_tokens(subject)
     {
         return Ok(subject);
     }

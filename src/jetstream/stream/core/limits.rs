@@ -105,7 +105,8 @@ impl<'a> Limits<'a> {
     }
 
     /// Returns the reason for rejecting a message under `Discard::New`, or `None` if it fits.
-    /// `size` is the message's size as the limits count it.
+    /// `size` is the message's size as the limits count it. `BatchView::check_limits` checks the
+    /// messages of a batch, and uses the same texts.
     #[inline]
     pub(in crate::stream) fn rejection_reason(
         self,

@@ -13,7 +13,7 @@ use super::headers::{HeaderName, PublishHeaders};
 use super::saved::{Created, STREAM};
 use super::timers::Lifetime;
 use crate::config::{StreamConfig, estimate_memory};
-use crate::json::{self, Nanos, UnknownFields};
+use crate::json::{self, UnknownFields};
 use snapshot_ids::NO_SEQUENCE;
 use std::fmt::Debug;
 use trunkline_log::{Change, NewMessage, RemovalProgress, Sequence};
@@ -76,18 +76,16 @@ impl<'a> Follower<'a> {
     /// Records the message ID and TTL from the headers of an appended message.
     #[inline]
     fn record_headers(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
-        self.admission.last_id.clear();
         if message.headers.is_empty() {
+            self.admission.last_id.clear();
             return;
         }
 
         let headers = PublishHeaders::parse(message.headers);
-        if let Some(id) = headers.get(HeaderName::Id) {
-            self.admission.last_id.extend_from_slice(id);
-            if self.core.config.duplicate_window != Nanos::ZERO {
-                self.admission.ids.insert(id, sequence, message.time);
-            }
-        }
+        let id = headers.get(HeaderName::Id);
+        let window = self.core.config.duplicate_window;
+        self.admission.record_id(id, sequence, message.time, window);
+
         if self.core.config.allow_msg_ttl
             && let Some(lifetime) = headers.get(HeaderName::Ttl).and_then(Lifetime::parse)
         {

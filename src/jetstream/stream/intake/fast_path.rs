@@ -130,6 +130,7 @@ impl Intake<'_> {
         let ceiling = core.ceiling();
         let config = &core.config;
         let now = core.time.wall;
+        // `keeps_all` and `is_wanted` together are `AdmissionContext::has_interest`.
         let keeps_all = config.retention != Retention::Interest || core.damage.needs_operator();
 
         let mut added = 0;

@@ -39,9 +39,7 @@ impl Intake<'_> {
                 _ => Vec::new(),
             };
             if let Some(subject) = Subject::new(&subject) {
-                self.admission.marker_cause = Some(cause);
-                self.publish_marker(subject, seconds);
-                self.admission.marker_cause = None;
+                self.publish_marker(subject, seconds, cause);
             }
         }
 
@@ -61,7 +59,7 @@ impl Intake<'_> {
         state.is_some_and(|state| state.count == 1)
     }
 
-    fn publish_marker(&mut self, subject: Subject<'_>, ttl_seconds: u64) {
+    fn publish_marker(&mut self, subject: Subject<'_>, ttl_seconds: u64, cause: Cause) {
         let lifetime = GoDuration(Duration::from_secs(ttl_seconds));
         let headers = format!(
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {lifetime}\r\n\
@@ -76,7 +74,7 @@ impl Intake<'_> {
 
         // The marker replaces a message, so it needs no quota. If it is rejected, the message is
         // simply removed.
-        let _ = self.accept(&marker, &Quota::UNLIMITED, MessageOrigin::Marker);
+        let _ = self.accept(&marker, &Quota::UNLIMITED, MessageOrigin::Marker(cause));
     }
 }
 

@@ -18,7 +18,7 @@ mod traced;
 
 use super::admission::{
     Admission, AdmissionContext, CheckedMessage, MessageOrigin, NotAccepted, PublishOutcome, Quota,
-    Rollup, STORED_TOKENS_MAX, Verdict, fast_batch_reply,
+    Rollup, STORED_TOKENS_MAX, Verdict, fast_batch_reply, has_too_many_tokens,
 };
 use super::core::{AtomicJob, Core, Ledger, Purge};
 use super::headers::{HeaderName, PublishHeaders};
@@ -216,7 +216,7 @@ impl Intake<'_> {
         origin: MessageOrigin,
     ) -> Result<PublishOutcome, NotAccepted> {
         let stored_subject = match origin {
-            MessageOrigin::Marker => None,
+            MessageOrigin::Marker(_) => None,
             _ => self.transformed_subject(message.subject),
         };
         let stored = message.with_subject(stored_subject.as_deref());
@@ -238,9 +238,7 @@ impl Intake<'_> {
         origin: MessageOrigin,
     ) -> Result<PublishOutcome, NotAccepted> {
         let subject = message.subject.as_bytes();
-        // Counting tokens is only necessary if the subject has more bytes than the token limit.
-        let is_long = subject.len() > STORED_TOKENS_MAX;
-        if is_long && message.subject.tokens().nth(STORED_TOKENS_MAX).is_some() {
+        if has_too_many_tokens(message.subject) {
             let text = format_args!("subject has more than {STORED_TOKENS_MAX} tokens");
             return Err(errors::STREAM_STORE_FAILED.with(text).into());
         }
@@ -296,6 +294,24 @@ impl Intake<'_> {
         })
     }
 
+    /// Like [`Intake::accept_transformed`], for a mirrored message, which keeps the timestamp that
+    /// it has in its origin.
+    ///
+    /// That timestamp stands in for the wall clock during the whole call. It is thus also the time
+    /// of the checks, and of the removals that the message causes.
+    #[inline]
+    pub(super) fn accept_mirrored(
+        &mut self,
+        message: &Publication<'_>,
+        quota: &Quota,
+        origin_time: u64,
+    ) -> Result<(), NotAccepted> {
+        let wall = std::mem::replace(&mut self.core.time.wall, origin_time.min(i64::MAX as u64));
+        let result = self.accept_transformed(message, quota, MessageOrigin::Mirror);
+        self.core.time.wall = wall;
+        result.map(drop)
+    }
+
     /// Returns the view of the stream that the checks use.
     #[inline]
     fn context<'a>(&'a self, quota: &'a Quota) -> AdmissionContext<'a> {
@@ -317,6 +333,7 @@ impl Intake<'_> {
         let message = checked.message();
         let subject = message.subject.as_bytes();
         let publish_headers = checked.publish_headers;
+        let id = publish_headers.get(HeaderName::Id);
 
         let (republish, sequence) = if checked.has_interest {
             if self.core.spared_before > 0 {
@@ -329,13 +346,12 @@ impl Intake<'_> {
         } else {
             let failure = failures::no_interest().with_message(subject, b"");
             self.core.replies.failures.add(failure);
-            let has_id = publish_headers.has(HeaderName::Id);
             let Core { log, ledger, .. } = self.core;
-            (None, skip_unwanted(log, ledger, &message, has_id))
+            (None, skip_unwanted(log, ledger, &message, id.is_some()))
         };
 
         let window = self.core.config.duplicate_window;
-        self.admission.record_stored(checked, sequence, window);
+        self.admission.record_id(id, sequence, checked.time, window);
         if checked.has_interest {
             self.core.enforce_limits(sequence);
         }
@@ -364,8 +380,7 @@ impl Intake<'_> {
                 Rollup::Subject => rollup_filter(checked),
                 Rollup::All => Filter::all(),
             };
-            let cause = self.admission.marker_cause.unwrap_or(Cause::Rollup);
-            let purge = Purge::up_to(sequence, filter, cause);
+            let purge = Purge::up_to(sequence, filter, checked.rollup_cause);
             self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
         }
 

@@ -441,12 +441,6 @@ impl Feed {
         if metadata.stream_sequence > intake.core.log.next_sequence() {
             intake.core.skip_in_mirror(metadata.stream_sequence);
         }
-
-        // A mirror keeps each message's original timestamp.
-        let wall = intake.core.time.wall;
-        intake.core.time.wall = metadata.time.min(i64::MAX as u64);
-        let result = intake.accept_transformed(&message, quota, MessageOrigin::Mirror);
-        intake.core.time.wall = wall;
-        result.map(drop)
+        intake.accept_mirrored(&message, quota, metadata.time)
     }
 }
