@@ -98,11 +98,10 @@ impl Jobs {
             match job {
                 Job::Purge(job) => job.abort(core),
                 Job::Delete(job) => job.abort(core),
-                // `false`: a read changes nothing, so its client can simply retry.
-                Job::Get(job) => core.abort_request(&job.reply, job.response_type, false),
+                Job::Get(job) => core.abort_query(&job.reply, job.response_type),
                 Job::DirectGet(job) => core.respond_informational(&job.reply, NO_RESPONDERS, b""),
-                Job::Digest(job) => core.abort_request(&job.reply, FILL_RESPONSE_TYPE, false),
-                Job::DryRun(job) => core.abort_request(&job.reply, DRY_RUN_RESPONSE_TYPE, false),
+                Job::Digest(job) => core.abort_query(&job.reply, FILL_RESPONSE_TYPE),
+                Job::DryRun(job) => core.abort_query(&job.reply, DRY_RUN_RESPONSE_TYPE),
                 Job::Info(job) => job.abort(core),
                 Job::Consumer(job) => job.abort(core),
                 Job::Trim | Job::TrimSubjects(_) | Job::Free(_) | Job::Recover(_) => {}

@@ -219,16 +219,15 @@ impl Replies {
         self.copied_bytes += bytes;
     }
 
-    /// Whether a copy of this message would have to wait for the disk behind too many other copies.
-    /// The count of copied bytes restarts each time the log becomes durable up to
-    /// `copies_wait_for`.
-    pub(super) fn is_copy_limit_reached(&mut self, log: &Log, sequence: Sequence) -> bool {
+    /// Restarts the count of copied bytes if the log is durable up to `copies_wait_for`. Returns
+    /// `false` if a copy of this message would then wait for the disk behind too many others.
+    pub(super) fn try_admit_copy(&mut self, log: &Log, sequence: Sequence) -> bool {
         let durable = log.durable();
         if self.copies_wait_for <= durable {
             self.copied_bytes = 0;
             self.copies_wait_for = log.end();
         }
-        self.copied_bytes > COPIED_BYTES_MAX && log.position_of(sequence) > durable
+        self.copied_bytes <= COPIED_BYTES_MAX || log.position_of(sequence) <= durable
     }
 
     /// Returns the size of the ordered replies.

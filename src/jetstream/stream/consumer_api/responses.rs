@@ -48,8 +48,10 @@ pub(super) enum ConsumerChange {
 impl ConsumerInfoJob {
     /// Notifies the client that the stream has lost leadership.
     pub(super) fn abort(&self, core: &mut Core) {
-        let is_change = self.change != ConsumerChange::Nothing;
-        core.abort_request(&self.reply, self.response_type, is_change);
+        match self.change {
+            ConsumerChange::Nothing => core.abort_query(&self.reply, self.response_type),
+            _ => core.abort_change(&self.reply, self.response_type),
+        }
     }
 
     pub(super) fn new(
@@ -228,7 +230,7 @@ pub(in crate::stream) struct ListConsumers {
 impl ListConsumers {
     /// Notifies the client that the stream has lost leadership.
     pub(super) fn abort(&self, core: &mut Core) {
-        core.abort_request(&self.reply, self.response_type, false);
+        core.abort_query(&self.reply, self.response_type);
     }
 
     pub(super) fn new(list: ConsumerList<String>, request: &Request<'_>) -> ListConsumers {

@@ -303,22 +303,21 @@ impl Core {
             .respond_informational(&self.log, reply, headers, payload);
     }
 
-    /// Fails a request that is unfinished when the stream loses leadership. If `is_change`, the
-    /// request may still take effect, so the client is told that the outcome is unknown.
-    pub(super) fn abort_request(
-        &mut self,
-        reply: &[u8],
-        response_type: &'static str,
-        is_change: bool,
-    ) {
-        let error_payload = |error| api::serialize_response::<Success>(response_type, Err(error));
-        if is_change {
-            let failure = failures::from_error(Outcome::RejectedRequest, &outcome_unknown());
-            self.replies.failures.add(failure.with_message(b"", reply));
-            self.respond(reply, b"", &error_payload(outcome_unknown()));
-        } else {
-            self.respond_informational(reply, b"", &error_payload(errors::CLUSTER_NOT_AVAILABLE))
-        }
+    /// Fails a change that is unfinished when the stream loses leadership. It may still take
+    /// effect, so its outcome is reported as unknown.
+    pub(super) fn abort_change(&mut self, reply: &[u8], response_type: &'static str) {
+        let failure = failures::from_error(Outcome::RejectedRequest, &outcome_unknown());
+        self.replies.failures.add(failure.with_message(b"", reply));
+
+        let payload = api::serialize_response::<Success>(response_type, Err(outcome_unknown()));
+        self.respond(reply, b"", &payload);
+    }
+
+    /// Like [`Core::abort_change`], for a request that its client can simply retry.
+    pub(super) fn abort_query(&mut self, reply: &[u8], response_type: &'static str) {
+        let error = errors::CLUSTER_NOT_AVAILABLE;
+        let payload = api::serialize_response::<Success>(response_type, Err(error));
+        self.respond_informational(reply, b"", &payload);
     }
 
     /// Rejects a request with the payload that `write` builds.

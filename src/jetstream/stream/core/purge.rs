@@ -9,7 +9,7 @@ use super::{Core, RemovalEvent};
 use crate::api::{self, PurgeResponse};
 use crate::config::Retention;
 use crate::consumer::{Claim, Claims, Removal};
-use crate::history::{Action, Event};
+use crate::history::Action;
 use crate::stream::consumers::ReleaseJob;
 use crate::stream::scan::{NeedsRead, require_index_entry};
 use crate::stream::{Request, SliceStatus};
@@ -30,10 +30,6 @@ pub(in crate::stream) struct Purge {
     purged_count: u64,
     cause: Cause,
     requester: Option<Requester>,
-    /// For a requested purge, its history event: in `event` before the job starts, and in `removal`
-    /// afterwards.
-    event: Option<Box<Event>>,
-    removal: Option<Box<RemovalEvent>>,
 }
 
 /// The client that waits for a purge.
@@ -41,18 +37,20 @@ pub(in crate::stream) struct Purge {
 struct Requester {
     reply: Box<[u8]>,
     response_type: &'static str,
+    /// The history event, which is completed when the purge ends.
+    removal: Box<RemovalEvent>,
 }
 
 impl Purge {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn abort(&self, core: &mut Core) {
         if let Some(requester) = &self.requester {
-            // `true`: a purge is a change, so its outcome is reported as unknown.
-            core.abort_request(&requester.reply, requester.response_type, true);
+            core.abort_change(&requester.reply, requester.response_type);
         }
     }
 
-    /// Creates a requested purge. `sequence` and `keep` are zero if not given.
+    /// Creates a requested purge. `sequence` and `keep` are zero if not given. Its first slice must
+    /// run at once, because the history counts its removals from here on.
     pub(in crate::stream) fn new(
         core: &mut Core,
         request: &Request<'_>,
@@ -77,8 +75,8 @@ impl Purge {
             requester: Some(Requester {
                 reply: request.reply.into(),
                 response_type: request.call.response_type,
+                removal: core.start_removal(core.new_event(Action::Purged), Cause::Purged),
             }),
-            event: Some(Box::new(core.new_event(Action::Purged))),
             ..Purge::up_to(end, filter, Cause::Purged)
         }
     }
@@ -93,8 +91,6 @@ impl Purge {
             purged_count: 0,
             cause,
             requester: None,
-            event: None,
-            removal: None,
         }
     }
 
@@ -130,10 +126,6 @@ impl Purge {
     }
 
     pub(in crate::stream) fn run(&mut self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
-        if let Some(event) = self.event.take() {
-            self.removal = Some(core.start_removal(*event, self.cause));
-        }
-
         let log = &core.log;
         if self.keep > 0 && !log.seek_back(&mut self.end, &mut self.keep, &self.filter) {
             return Ok(SliceStatus::from_search(log));
@@ -183,10 +175,9 @@ impl Purge {
     fn finish(&mut self, core: &mut Core) -> SliceStatus {
         let consumers = &mut core.consumers;
         consumers.handle_purge(&core.log, &self.filter, self.end, core.time);
-        if let Some(removal) = self.removal.take() {
-            core.record_removal_with_count(*removal, self.purged_count);
-        }
+
         if let Some(requester) = self.requester.take() {
+            core.record_removal_with_count(*requester.removal, self.purged_count);
             let purged = PurgeResponse {
                 success: true,
                 purged: self.purged_count,

@@ -194,7 +194,7 @@ impl MessageGet {
             },
             SearchResult::End => Err(NO_MESSAGE_FOUND),
             SearchResult::Message(sequence)
-                if reader.replies.is_copy_limit_reached(reader.log, sequence) =>
+                if !reader.replies.try_admit_copy(reader.log, sequence) =>
             {
                 return SliceStatus::Reading;
             }

@@ -56,8 +56,7 @@ const ITEMS_PER_SLICE: usize = 1024;
 impl StreamInfoJob {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn abort(&self, core: &mut Core) {
-        // `false`: the client gets the error for a request that changes nothing.
-        core.abort_request(&self.reply, self.response_type, false);
+        core.abort_query(&self.reply, self.response_type);
     }
 
     pub(in crate::stream) fn new(

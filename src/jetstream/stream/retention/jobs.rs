@@ -61,8 +61,7 @@ pub(in crate::stream) struct DeleteJob {
 impl DeleteJob {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn abort(&self, core: &mut Core) {
-        // `true`: a deletion is a change, so its outcome is reported as unknown.
-        core.abort_request(&self.reply, self.response_type, true);
+        core.abort_change(&self.reply, self.response_type);
     }
 
     /// Validates a delete request, in nats-server's order.

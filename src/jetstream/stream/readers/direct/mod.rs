@@ -167,7 +167,7 @@ impl Reader<'_> {
         may_skip: impl FnOnce() -> bool,
     ) -> SliceStatus {
         let required = self.required_sequence(sequence);
-        if self.replies.is_copy_limit_reached(self.log, required) {
+        if !self.replies.try_admit_copy(self.log, required) {
             return SliceStatus::Reading;
         }
 
