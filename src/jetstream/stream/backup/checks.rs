@@ -6,6 +6,7 @@ use crate::consumer::config::{self, ConsumerConfig};
 use crate::errors::{self, ApiError};
 use crate::stream::Quota;
 use crate::stream::admission::has_too_many_tokens;
+use crate::stream::consumers::CONSUMER_NAME_BYTES_MAX;
 use crate::stream::core::Core;
 use std::fmt::Display;
 use trunkline_base::subject::{Subject, has_white_space};
@@ -72,7 +73,7 @@ pub(super) fn check_consumer(
     config: &mut ConsumerConfig,
     other_bytes: usize,
 ) -> Result<(), ApiError> {
-    if !is_asset_name(name) || name.len() > 255 {
+    if !is_asset_name(name) || name.len() > CONSUMER_NAME_BYTES_MAX {
         return Err(consumer_error(name, &"that is no name of a consumer"));
     }
 

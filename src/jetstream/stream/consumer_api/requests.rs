@@ -18,6 +18,7 @@ use crate::errors::{self, ApiError};
 use crate::history::Actor;
 use crate::json::{Nanos, Time};
 use crate::stream::Request;
+use crate::stream::consumers::CONSUMER_NAME_BYTES_MAX;
 use crate::stream::core::Core;
 use std::fmt::Debug;
 
@@ -28,7 +29,6 @@ const CONSUMERS_PAGE_SIZE: usize = 256;
 /// Maximum number of waiting pull requests whose interest one list request checks. Any further ones
 /// are counted as waiting, even if their clients have left.
 const MAX_CHECKED_PULLS: usize = 4096;
-const NAME_BYTES_MAX: usize = 255;
 
 /// Validates and executes the consumer requests of a stream.
 #[derive(Debug)]
@@ -251,8 +251,8 @@ impl<'a> ConsumerRequests<'a> {
         if config.name.is_empty() {
             config.name = self.core.consumers.new_name(&mut self.core.random);
         }
-        if config.name.len() > NAME_BYTES_MAX {
-            return Err(errors::CONSUMER_NAME_TOO_LONG.with(NAME_BYTES_MAX));
+        if config.name.len() > CONSUMER_NAME_BYTES_MAX {
+            return Err(errors::CONSUMER_NAME_TOO_LONG.with(CONSUMER_NAME_BYTES_MAX));
         }
 
         self.definitions()

@@ -39,6 +39,9 @@ use trunkline_log::{Filter, Log, Position, Sequence};
 pub(super) use outputs::ConsumerOutput;
 pub(super) use release::ReleaseJob;
 
+/// Maximum length of a consumer's name.
+pub(super) const CONSUMER_NAME_BYTES_MAX: usize = 255;
+
 /// The consumers of one stream.
 #[derive(Debug, Default)]
 pub struct Consumers {
@@ -92,9 +95,7 @@ struct ConsumerEntry {
     name: Arc<str>,
     consumer: Consumer,
     created: Time,
-    /// Whether the consumer is in `ready`. It is also set for a new consumer until its creation has
-    /// been answered, because it must not deliver before then.
-    is_ready: bool,
+    scheduling: Scheduling,
     wake_at: MonoTime,
     /// While the consumer has deliveries that wait for the log, its later outputs are held too,
     /// until the log is durable up to this position.
@@ -103,6 +104,15 @@ struct ConsumerEntry {
     renew_at: MonoTime,
     /// The consumer's memory usage when last counted.
     accounted_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scheduling {
+    /// A new consumer, which must not deliver until its creation has been answered.
+    Unstarted,
+    Idle,
+    /// The consumer is in the run queue, [`Consumers::ready`].
+    Queued,
 }
 
 /// The number of consumers freed in one call to `free_step`.
@@ -167,7 +177,7 @@ impl Consumers {
             name: Arc::clone(&name),
             consumer,
             created,
-            is_ready: true,
+            scheduling: Scheduling::Unstarted,
             wake_at: MonoTime::NEVER,
             held_until: Position::default(),
             renew_at: MonoTime::NEVER,
@@ -249,7 +259,7 @@ impl Consumers {
     /// Allows a new consumer to deliver.
     pub(super) fn start(&mut self, name: &str) {
         if let Some(key) = self.names.get(name).copied() {
-            self.entries[key].is_ready = false;
+            self.entries[key].scheduling = Scheduling::Idle;
             self.wake(key);
         }
     }
@@ -399,7 +409,9 @@ impl Consumers {
         for key in awaiting.chain(refiltered.iter().copied()) {
             assert!(entries.get(key).is_some());
         }
-        assert!(ready.iter().all(|key| entries[*key].is_ready));
+        for key in ready {
+            assert_eq!(entries[*key].scheduling, Scheduling::Queued);
+        }
 
         let wake_times = entries.iter().map(|(key, entry)| (entry.wake_at, key));
         let waiting = wake_times.filter(|(wake_at, _)| *wake_at != MonoTime::NEVER);
@@ -409,8 +421,8 @@ impl Consumers {
 
 impl ConsumerEntry {
     fn make_ready(&mut self, key: u32, ready: &mut VecDeque<u32>) {
-        if !self.is_ready {
-            self.is_ready = true;
+        if self.scheduling == Scheduling::Idle {
+            self.scheduling = Scheduling::Queued;
             ready.push_back(key);
         }
     }

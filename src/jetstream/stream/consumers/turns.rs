@@ -2,7 +2,7 @@
 //! must act on them. *Hot path.*
 
 use super::outputs::ConsumerOutput;
-use super::{Consumers, ReleaseJob};
+use super::{Consumers, ReleaseJob, Scheduling};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
     self, Action, Consumer, ConsumerContext, INTEREST_CHECK_INTERVAL_MIN, Interest, Moment, Output,
@@ -126,7 +126,7 @@ impl Consumers {
         if self.entries[key].renew_at <= time.now {
             self.renew_ack_waits(key, log, time.now);
         }
-        self.entries[key].is_ready = false;
+        self.entries[key].scheduling = Scheduling::Idle;
         let check_at = self.check_subscriber(key, time, interest);
 
         let entry = &mut *self.entries[key];

@@ -17,6 +17,7 @@ use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
 use crate::owners::OWNER_KEY;
 use crate::stream::admission::Backlog;
+use crate::stream::consumers::CONSUMER_NAME_BYTES_MAX;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use crate::stream::headers::header_value;
@@ -180,6 +181,7 @@ impl Feed {
             config.name += &format!("_{}", random_token(&mut stream.random));
         }
 
+        // The origin recognizes a mirror by these keys, in `may_feed_a_mirror`.
         let kind = if self.is_mirror { "mirror" } else { "src" };
         for (label, value) in [
             ("stream", &*stream.config.name),
@@ -584,7 +586,7 @@ impl Sourcing {
 }
 
 pub(super) fn is_token(text: &str) -> bool {
-    text.len() <= 255 && crate::config::is_asset_name(text)
+    text.len() <= CONSUMER_NAME_BYTES_MAX && crate::config::is_asset_name(text)
 }
 
 impl Feed {
