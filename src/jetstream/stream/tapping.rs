@@ -5,7 +5,7 @@
 //! progress of all consumers and sources, and no bulk change is half done.
 
 use super::Stream;
-use super::saved::{STREAM, config_state_name};
+use super::saved::{STREAM, config_state_name, is_config_state};
 use trunkline_log::tap::{TapChunk, TapError, TapRequest, TapState};
 use trunkline_log::{Change, Storage};
 
@@ -82,9 +82,4 @@ impl Stream {
         }
         Ok(chunk)
     }
-}
-
-/// Whether the state with this name holds the configuration of the stream or of a consumer.
-fn is_config_state(state: &[u8]) -> bool {
-    state.ends_with(b".")
 }

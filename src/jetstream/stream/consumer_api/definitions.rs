@@ -395,7 +395,8 @@ pub(super) fn awaits_catalog(core: &Core, watch: Option<&DefinitionWatch>, name:
 }
 
 /// Restores a consumer from its saved states. `doubts` lists the states that damage may have
-/// affected. Returns `None` if an essential record is corrupt.
+/// affected. Returns `None` if an essential record is corrupt. `repair_consumer` applies the same
+/// rules offline.
 fn restore_consumer(
     core: &mut Core,
     name: &str,

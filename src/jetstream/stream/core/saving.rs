@@ -4,7 +4,7 @@
 use super::{Core, LOST_WORK_STATE};
 use crate::consumer::LOST_WORK_PREFIX;
 use crate::json;
-use crate::stream::saved::{Created, Damage, STREAM};
+use crate::stream::saved::{Created, Damage, STREAM, is_config_state};
 use trunkline_base::budget::cost;
 
 impl Core {
@@ -72,7 +72,7 @@ impl Core {
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
         let entry = self.consumers.get_mut(consumer)?;
         let is_in_memory = entry.config().mem_storage && !self.log.is_replicated();
-        if !name.ends_with(b".") {
+        if !is_config_state(name) {
             return (!is_in_memory).then(|| entry.encode_full_state());
         }
 

@@ -10,7 +10,7 @@ mod snapshot_ids;
 use super::admission::Admission;
 use super::core::Core;
 use super::headers::{HeaderName, PublishHeaders};
-use super::saved::{Created, STREAM};
+use super::saved::{Created, STREAM, is_config_state};
 use super::timers::Lifetime;
 use crate::config::{StreamConfig, estimate_memory};
 use crate::json::{self, UnknownFields};
@@ -63,9 +63,7 @@ impl<'a> Follower<'a> {
                 self.core.timers.remove(sequence)
             }
             Change::PutState(STREAM, value) => self.apply_config(value),
-            Change::PutState(name, _) | Change::RemoveState(name) if name.ends_with(b".") => {
-                // A state whose name ends in a dot is a consumer's configuration, so the cached
-                // count is stale.
+            Change::PutState(name, _) | Change::RemoveState(name) if is_config_state(name) => {
                 self.core.follower_consumer_count.take();
             }
             _ => {}

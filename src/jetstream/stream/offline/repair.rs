@@ -153,7 +153,7 @@ fn replace_definition(
 }
 
 /// Returns a consumer's states, and whether it was rewound. Returns `None` if it cannot be
-/// recovered.
+/// recovered. `restore_consumer` applies the same rules at startup.
 fn repair_consumer(
     name: &str,
     states: &States,

@@ -9,7 +9,7 @@ use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::json::Time;
 use crate::portable::SourcePositions;
 use crate::stream::saved::{
-    Created, STREAM, States, consumer_definition, consumer_of, parse_progress, parse_state,
+    Created, STREAM, States, consumer_configs, consumer_definition, parse_progress, parse_state,
     stream_definition,
 };
 use crate::stream::sourcing::{POSITIONS, identity_of};
@@ -24,10 +24,8 @@ pub fn rewind_consumers(
     last: Sequence,
     moment: Time,
 ) -> usize {
-    let consumers: Vec<(String, Created<ConsumerConfig>)> = states
-        .iter()
-        .filter(|(name, _)| name.ends_with(b"."))
-        .filter_map(|(name, saved)| Some((consumer_of(name)?.to_owned(), parse_state(saved)?)))
+    let consumers: Vec<(String, Created<ConsumerConfig>)> = consumer_configs(states)
+        .filter_map(|(name, saved)| Some((name.to_owned(), parse_state(saved)?)))
         .collect();
 
     let mut rewound_count = 0;

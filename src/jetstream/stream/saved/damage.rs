@@ -10,7 +10,7 @@
 //! None of this is persisted at startup, so repairing the files undoes it. The damage is only saved
 //! with the stream's configuration when the corrupt files are about to be deleted.
 
-use super::STREAM;
+use super::{STREAM, progress_after};
 use crate::advisory::Loss;
 use crate::config::Retention;
 use crate::consumer::ConsumerState;
@@ -80,13 +80,7 @@ pub(in crate::stream) fn safe_progress(
     saved: &SavedState,
     suspicion: Option<Suspicion>,
 ) -> Option<(ConsumerState, bool)> {
-    let state_after = |count: usize| {
-        let mut state = ConsumerState::read(&saved.value).ok()?;
-        for change in saved.changes.iter().take(count) {
-            state.apply_delta(change).ok()?;
-        }
-        Some(state)
-    };
+    let state_after = |count| progress_after(saved, count);
     let latest = state_after(saved.changes.len())?;
     match suspicion {
         None => Some((latest, false)),

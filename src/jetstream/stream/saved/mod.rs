@@ -70,11 +70,17 @@ pub(crate) fn listed_consumer_names(states: &States) -> impl Iterator<Item = &st
     // Parsing all configurations would take too long. The substring search cannot match inside a
     // string value, because quotes inside strings are escaped.
     let direct_finder = memchr::memmem::Finder::new(br#""direct":true"#);
+    consumer_configs(states)
+        .filter(move |(_, saved)| direct_finder.find(&saved.value).is_none())
+        .map(|(name, _)| name)
+}
+
+/// Iterates over the consumers in `states`, each with the state that holds its configuration.
+pub(super) fn consumer_configs(states: &States) -> impl Iterator<Item = (&str, &SavedState)> {
     states
         .iter()
-        .filter(|(name, _)| name.ends_with(b"."))
-        .filter(move |(_, saved)| direct_finder.find(&saved.value).is_none())
-        .filter_map(|(name, _)| consumer_of(name))
+        .filter(|(name, _)| is_config_state(name))
+        .filter_map(|(name, saved)| Some((consumer_of(name)?, saved)))
 }
 
 /// Returns the names of the first `max` consumers in `states` that sort after `after`.
@@ -82,7 +88,7 @@ pub(super) fn consumers_after<'a>(states: &'a States, after: &str, max: usize) -
     let following = (Bound::Excluded(after.as_bytes()), Bound::Unbounded);
     let mut names: Vec<&str> = states
         .range::<[u8], _>(following)
-        .filter(|(state, _)| state.ends_with(b"."))
+        .filter(|(state, _)| is_config_state(state))
         .filter_map(|(state, _)| consumer_of(state))
         .filter(|name| *name > after)
         .take(max)
@@ -108,6 +114,12 @@ pub(super) fn consumers_after<'a>(states: &'a States, after: &str, max: usize) -
 /// Returns the name of the state that holds a consumer's configuration.
 pub(super) fn config_state_name(consumer: &str) -> Vec<u8> {
     format!("{consumer}.").into_bytes()
+}
+
+/// Whether a state's name has the form of a configuration's: the stream's, or a consumer's.
+#[inline]
+pub(super) fn is_config_state(state: &[u8]) -> bool {
+    state.ends_with(b".")
 }
 
 /// Returns the consumer whose configuration or progress a state holds.
@@ -141,16 +153,15 @@ pub(crate) fn save_as_standalone(log: &mut Log) -> bool {
         return false;
     };
 
-    for (state, saved) in states.iter().filter(|(name, _)| name.ends_with(b".")) {
-        let consumer = consumer_of(state).zip(parse_state::<Created<ConsumerConfig>>(saved));
-        match consumer {
-            Some((name, definition)) if definition.config.mem_storage => {
+    for (name, saved) in consumer_configs(&states) {
+        match parse_state::<Created<ConsumerConfig>>(saved) {
+            Some(definition) if definition.config.mem_storage => {
                 log.remove_state(name.as_bytes());
-                log.remove_state(state);
+                log.remove_state(&config_state_name(name));
             }
-            Some((_, mut definition)) if definition.config.num_replicas > 1 => {
+            Some(mut definition) if definition.config.num_replicas > 1 => {
                 definition.config.num_replicas = 0;
-                log.put_state(state, &json::write(&definition));
+                log.put_state(&config_state_name(name), &json::write(&definition));
             }
             _ => {}
         }
@@ -185,8 +196,13 @@ pub(super) fn parse_state<T: DeserializeOwned>(saved: &SavedState) -> Option<T> 
 }
 
 pub(super) fn parse_progress(saved: &SavedState) -> Option<ConsumerState> {
+    progress_after(saved, saved.changes.len())
+}
+
+/// Parses a consumer's progress as of its first `change_count` deltas.
+fn progress_after(saved: &SavedState, change_count: usize) -> Option<ConsumerState> {
     let mut state = ConsumerState::read(&saved.value).ok()?;
-    for change in &saved.changes {
+    for change in saved.changes.iter().take(change_count) {
         state.apply_delta(change).ok()?;
     }
     Some(state)
