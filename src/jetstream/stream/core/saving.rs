@@ -4,7 +4,7 @@
 use super::{Core, LOST_WORK_STATE};
 use crate::consumer::LOST_WORK_PREFIX;
 use crate::json;
-use crate::stream::saved::{Created, Damage, STREAM, is_config_state};
+use crate::stream::saved::{Created, STREAM, is_config_state, serialize_with_time};
 use trunkline_base::budget::cost;
 
 impl Core {
@@ -87,14 +87,9 @@ impl Core {
 
     /// Serializes the state that holds a consumer's configuration.
     pub(in crate::stream) fn serialize_config(&self, consumer: &str) -> Option<Vec<u8>> {
-        Some(json::write(&Created {
-            config: self.consumers.get(consumer)?.config(),
-            created: self.consumers.created(consumer)?,
-            damage: Damage::default(),
-            revision: 0,
-            is_restoring: false,
-            is_async: false,
-        }))
+        let config = self.consumers.get(consumer)?.config();
+        let created = self.consumers.created(consumer)?;
+        Some(serialize_with_time(config, created))
     }
 
     /// Rewrites what remains of an offline consumer's state. Returns whether anything remains.

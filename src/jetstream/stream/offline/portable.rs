@@ -3,10 +3,10 @@
 
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
-use crate::json::{self, Time};
 use crate::portable::{PortableConsumer, PortableStream};
 use crate::stream::saved::{
-    Created, STREAM, config_state_name, parse_state, safe_progress, stream_definition,
+    Created, STREAM, config_state_name, parse_state, safe_progress, serialize_with_time,
+    stream_definition,
 };
 use crate::stream::service::Services;
 use crate::stream::sourcing::{MARK_KEY, POSITIONS};
@@ -92,15 +92,4 @@ pub fn save_portable(stream: &PortableStream, log: &mut Log, now_seconds: u64) {
     if !stream.sources.0.is_empty() {
         log.put_state(POSITIONS, &stream.sources.encode());
     }
-}
-
-pub(super) fn serialize_with_time<T: Clone + Default + serde::Serialize>(
-    config: &T,
-    created: Time,
-) -> Vec<u8> {
-    json::write(&Created {
-        config: config.clone(),
-        created,
-        ..Created::default()
-    })
 }

@@ -1,7 +1,6 @@
 //! Rewinds the consumers and sources of a saved stream, so that streams saved at different times
 //! repeat work rather than skip it. *Used when restoring an archive.*
 
-use super::portable::serialize_with_time;
 use super::repair::full_state;
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
@@ -10,7 +9,7 @@ use crate::json::Time;
 use crate::portable::SourcePositions;
 use crate::stream::saved::{
     Created, STREAM, States, consumer_configs, consumer_definition, parse_progress, parse_state,
-    stream_definition,
+    serialize_with_time, stream_definition,
 };
 use crate::stream::sourcing::{POSITIONS, identity_of};
 use trunkline_log::{SavedState, Sequence};

@@ -135,13 +135,13 @@ impl Search {
 }
 
 /// Builds the filter for a subject or pattern. Returns `None` if it is invalid.
-pub(in crate::stream) fn filter(pattern: &str) -> Option<Filter> {
+pub(super) fn filter(pattern: &str) -> Option<Filter> {
     let pattern = Pattern::new(pattern.as_bytes())?;
     Some(Filter::new([pattern]))
 }
 
 /// Like [`filter`], but an empty pattern matches all subjects.
-pub(super) fn filter_or_all(pattern: &str) -> Option<Filter> {
+pub(in crate::stream) fn filter_or_all(pattern: &str) -> Option<Filter> {
     match pattern {
         "" => Some(Filter::all()),
         pattern => filter(pattern),

@@ -15,7 +15,7 @@ use trunkline_log::Log;
 
 pub(super) use digest::Digest;
 pub(super) use direct::DirectGet;
-pub(super) use get::{MessageGet, filter};
+pub(super) use get::{MessageGet, filter_or_all};
 pub(super) use info::{StreamInfoJob, stream_info};
 
 /// The parts of a stream that a get needs.

@@ -6,7 +6,7 @@ use crate::consumer::Removal;
 use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
 use crate::history::{Action, Event};
 use crate::stream::core::{Core, Purge};
-use crate::stream::readers::filter;
+use crate::stream::readers::filter_or_all;
 use crate::stream::scan::{NeedsRead, SubjectWalk, WalkStep};
 use crate::stream::{Request, SliceStatus};
 use std::fmt::Debug;
@@ -27,13 +27,9 @@ pub(super) fn check_purge(
         return Err(errors::STREAM_PURGE_FAILED.with("stream purge not permitted"));
     }
 
-    let filter = match &*options.filter {
-        "" => Some(Filter::all()),
-        subject => filter(subject),
-    };
     // An invalid subject must match no message. Emulate that with a purge of everything before
     // sequence 1, which removes nothing.
-    Ok(match filter {
+    Ok(match filter_or_all(&options.filter) {
         Some(filter) => (filter, options.sequence),
         None => (Filter::all(), 1),
     })

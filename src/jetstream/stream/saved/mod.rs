@@ -191,6 +191,18 @@ pub fn has_unresolved_damage(states: &States) -> bool {
     stream_definition(states).is_some_and(|definition| definition.damage.needs_operator())
 }
 
+/// Serializes a [`Created`] without any of the fields that only a running stream sets.
+pub(super) fn serialize_with_time(config: &impl Serialize, created: Time) -> Vec<u8> {
+    json::write(&Created {
+        config,
+        created,
+        damage: Damage::default(),
+        revision: 0,
+        is_restoring: false,
+        is_async: false,
+    })
+}
+
 pub(super) fn parse_state<T: DeserializeOwned>(saved: &SavedState) -> Option<T> {
     json::read(&saved.value, UnknownFields::Ignore).ok()
 }
