@@ -25,8 +25,6 @@ pub(super) const NUMBER_MAX: u64 = 1 << 62;
 /// Number of term starts that are remembered for dropped entries. A member can miss this many
 /// elections and still have its last term checked.
 const TERM_STARTS_MAX: usize = 8;
-/// Memory overhead of an entry, excluding its data.
-const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>();
 
 /// Identifies an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,17 +61,32 @@ pub(super) struct EntryCache {
     /// The *base*: the entry before the first cached one. `members` is the membership there.
     pub(super) base: EntryId,
     pub(super) members: Members,
-    entries: VecDeque<Entry>,
+    entries: VecDeque<CachedEntry>,
+    /// The total [`size_of_entry`] of `entries`.
     bytes: usize,
-    /// For each entry, the cumulative size of all earlier entries. The sum wraps around.
-    offsets: VecDeque<usize>,
-    /// The digest at the base, and the digest's sum at each entry.
+    /// The digest at the base.
     digest: Digest,
-    digest_sums: VecDeque<u64>,
-    /// The first entry of each recent term, among the dropped entries.
+    /// The first entry of each recent term, among the dropped entries. `replica/fork_check` uses
+    /// them to check a member that is too far behind for the cached entries.
     term_starts: Vec<EntryId>,
     /// The members that need entries from before the base.
     pub(super) needs_snapshot: RefCell<BTreeSet<u64>>,
+}
+
+/// An entry, with the running totals that spare a scan of the cache.
+#[derive(Debug)]
+struct CachedEntry {
+    entry: Entry,
+    /// The cumulative size of all earlier entries. The sum wraps around.
+    offset: usize,
+    /// The digest's sum, including this entry.
+    digest_sum: u64,
+}
+
+/// The memory that an entry counts as, in the cache and in a frame.
+#[inline]
+fn size_of_entry(entry: &Entry) -> usize {
+    size_of::<Entry>() + entry.data.len()
 }
 
 /// An entry's checksum. It includes the index, so that the digest depends on the order of the
@@ -153,7 +166,8 @@ pub(super) fn is_continued(entry: &Entry) -> bool {
 impl EntryCache {
     /// The last entry, or the base if there is none.
     pub(super) fn last(&self) -> EntryId {
-        self.entries.back().map_or(self.base, EntryId::of)
+        let last = self.entries.back();
+        last.map_or(self.base, |last| EntryId::of(&last.entry))
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -163,19 +177,22 @@ impl EntryCache {
     /// Total size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> usize {
         let offset = usize::try_from(index.saturating_sub(self.base.index)).unwrap_or(usize::MAX);
-        let start_and_first = self.offsets.get(offset).zip(self.offsets.front());
-        start_and_first.map_or(0, |(start, first)| self.bytes - start.wrapping_sub(*first))
+        let Some(start) = self.entries.get(offset) else {
+            return 0;
+        };
+        self.bytes - start.offset.wrapping_sub(self.entries[0].offset)
     }
 
     pub(super) fn get(&self, index: u64) -> Option<&Entry> {
         let offset = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(usize::try_from(offset).ok()?)
+        Some(&self.entries.get(usize::try_from(offset).ok()?)?.entry)
     }
 
     /// The entries after `index`, which must not be before the base.
     pub(super) fn entries_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let offset = usize::try_from(index - self.base.index).unwrap_or(usize::MAX);
-        self.entries.range(offset.min(self.entries.len())..)
+        let later = self.entries.range(offset.min(self.entries.len())..);
+        later.map(|cached| &cached.entry)
     }
 
     /// Returns the next complete proposal after `index`, considering entries up to `end`.
@@ -240,7 +257,7 @@ impl EntryCache {
 
     /// The membership at `index`, which must not be before the base.
     pub(super) fn members_at(&self, index: u64) -> Members {
-        let backwards = self.entries.iter().rev();
+        let backwards = self.entries.iter().rev().map(|cached| &cached.entry);
         let mut earlier = backwards.skip_while(|entry| entry.index > index);
         let last_change = earlier.find_map(parse_members);
         last_change.unwrap_or_else(|| self.members.clone())
@@ -251,7 +268,7 @@ impl EntryCache {
     pub(super) fn digest_at(&self, index: u64) -> Option<Digest> {
         let sum = match usize::try_from(index.checked_sub(self.base.index)?).ok()? {
             0 => self.digest.sum,
-            count => *self.digest_sums.get(count - 1)?,
+            count => self.entries.get(count - 1)?.digest_sum,
         };
         Some(Digest { sum, ..self.digest })
     }
@@ -268,7 +285,8 @@ impl EntryCache {
         let old = self
             .digest_at(index)
             .expect("the index is cached, so it has a digest");
-        for sum in self.digest_sums.iter_mut().chain([&mut self.digest.sum]) {
+        let sums = self.entries.iter_mut().map(|cached| &mut cached.digest_sum);
+        for sum in sums.chain([&mut self.digest.sum]) {
             *sum = sum.wrapping_sub(old.sum).wrapping_add(new.sum) % NUMBER_MAX;
         }
         self.digest.since = new.since;
@@ -278,24 +296,24 @@ impl EntryCache {
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             assert!(entry.index > self.base.index, "committed entries stay");
-            while self.last().index >= entry.index {
-                let truncated = self
-                    .entries
-                    .pop_back()
-                    .expect("the entry to truncate is after the base");
-                self.bytes -= ENTRY_OVERHEAD_BYTES + truncated.data.len();
-                self.offsets.pop_back();
-                self.digest_sums.pop_back();
+            while let Some(truncated) = self
+                .entries
+                .pop_back_if(|last| last.entry.index >= entry.index)
+            {
+                self.bytes -= size_of_entry(&truncated.entry);
             }
 
             assert_eq!(entry.index, self.last().index + 1, "entries leave no gap");
-            let first = self.offsets.front().copied().unwrap_or(0);
-            self.offsets.push_back(first.wrapping_add(self.bytes));
-            self.bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
-            let previous_sum = self.digest_sums.back().unwrap_or(&self.digest.sum);
-            self.digest_sums
-                .push_back(previous_sum.wrapping_add(checksum(&entry)) % NUMBER_MAX);
-            self.entries.push_back(entry);
+            let first_offset = self.entries.front().map_or(0, |first| first.offset);
+            let previous = self.entries.back();
+            let previous_sum = previous.map_or(self.digest.sum, |previous| previous.digest_sum);
+            let cached = CachedEntry {
+                offset: first_offset.wrapping_add(self.bytes),
+                digest_sum: previous_sum.wrapping_add(checksum(&entry)) % NUMBER_MAX,
+                entry,
+            };
+            self.bytes += size_of_entry(&cached.entry);
+            self.entries.push_back(cached);
         }
     }
 
@@ -305,8 +323,9 @@ impl EntryCache {
         let mut is_mid_proposal = false;
         while self.base.index < index
             && (self.bytes > bytes_max || is_mid_proposal)
-            && let Some(entry) = self.entries.pop_front()
+            && let Some(cached) = self.entries.pop_front()
         {
+            let entry = cached.entry;
             is_mid_proposal = is_continued(&entry);
             if entry.term > self.base.term {
                 if self.term_starts.len() == TERM_STARTS_MAX {
@@ -317,31 +336,30 @@ impl EntryCache {
 
             // The entry becomes the base.
             self.base = EntryId::of(&entry);
-            self.offsets.pop_front();
-            self.digest.sum = self.digest_sums.pop_front().expect("each entry has a sum");
-            self.bytes -= ENTRY_OVERHEAD_BYTES + entry.data.len();
+            self.digest.sum = cached.digest_sum;
+            self.bytes -= size_of_entry(&entry);
             if let Some(members) = parse_members(&entry) {
                 self.members = members;
             }
         }
 
         if self.entries.is_empty() {
-            (self.entries, self.offsets, self.digest_sums) = Default::default();
+            self.entries = VecDeque::new();
         }
     }
 
     /// Releases unused capacity.
     pub(super) fn shrink(&mut self) {
         self.entries.shrink_to_fit();
-        self.offsets.shrink_to_fit();
-        self.digest_sums.shrink_to_fit();
     }
 
-    /// Clears the cache and restarts it after the entry `base`.
+    /// Drops all entries, and restarts the cache after the entry `base`. `term_starts` stays: it
+    /// lists committed entries, which are also part of the history that a snapshot continues.
     pub(super) fn reset(&mut self, base: EntryId, members: Members) {
         self.base = base;
         self.members = members;
-        (self.entries, self.offsets, self.digest_sums, self.bytes) = Default::default();
+        self.entries = VecDeque::new();
+        self.bytes = 0;
         self.digest = Digest {
             since: base.index,
             sum: 0,
@@ -354,8 +372,6 @@ impl EntryCache {
             base,
             entries,
             bytes: tracked_bytes,
-            offsets,
-            digest_sums,
             // No invariants to check.
             suspicion: _,
             members: _,
@@ -364,17 +380,14 @@ impl EntryCache {
             needs_snapshot: _,
         } = self;
 
-        assert_eq!(offsets.len(), entries.len());
-        assert_eq!(digest_sums.len(), entries.len());
-
         let mut previous = *base;
         let mut bytes = 0;
-        for (entry, start) in entries.iter().zip(offsets) {
+        for CachedEntry { entry, offset, .. } in entries {
             assert_eq!(entry.index, previous.index + 1, "entries leave no gap");
             assert!(entry.term >= previous.term, "terms do not fall");
-            assert_eq!(start.wrapping_sub(offsets[0]), bytes);
+            assert_eq!(offset.wrapping_sub(entries[0].offset), bytes);
             previous = EntryId::of(entry);
-            bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
+            bytes += size_of_entry(entry);
         }
         assert_eq!(*tracked_bytes, bytes);
         assert!(
@@ -405,7 +418,7 @@ impl Storage for EntryCache {
         let max = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0;
         let fitting = self.entries_after(low - 1).take_while(|entry| {
-            bytes += (ENTRY_OVERHEAD_BYTES + entry.data.len()) as u64;
+            bytes += size_of_entry(entry) as u64;
             entry.index < high && (entry.index == low || bytes <= max)
         });
         Ok(fitting.cloned().collect())
