@@ -46,7 +46,7 @@ pub(super) struct MemberAddress {
 pub struct Members(pub Vec<Member>);
 
 /// Maximum size of a group. The meta group has a member on every server.
-const MEMBERS_MAX: u64 = 2048;
+pub(super) const MEMBERS_MAX: usize = 2048;
 
 impl Members {
     pub(super) fn iter(&self) -> impl Iterator<Item = Member> + Clone {
@@ -89,7 +89,7 @@ impl Members {
     /// Decodes a list. Returns `None` unless it is valid for raft-rs.
     pub fn read(rest: &mut &[u8]) -> Option<Members> {
         let count = rest.take_varint()?;
-        if count > MEMBERS_MAX {
+        if count > MEMBERS_MAX as u64 {
             return None;
         }
 

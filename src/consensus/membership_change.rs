@@ -40,7 +40,7 @@ pub(super) struct CatchUpRound {
 impl CatchUpRound {
     /// Returns the commit index that learners must reach. Starts a new round if the last one has
     /// ended.
-    fn goal(&mut self, committed: u64, now: MonoTime) -> u64 {
+    fn poll_goal(&mut self, committed: u64, now: MonoTime) -> u64 {
         if self.ends_at <= now {
             self.goal = committed;
             self.ends_at = now.after(ROUND_DURATION);
@@ -201,7 +201,7 @@ impl Group {
         known_peers: &Peers,
         now: MonoTime,
     ) -> Option<Members> {
-        let goal = self.catch_up.goal(self.committed(), now);
+        let goal = self.catch_up.poll_goal(self.committed(), now);
         let mut members = self.members().clone();
         self.contacts.join_requests.retain(|joiner| {
             joiner.peer != self.local_peer

@@ -30,7 +30,7 @@
 //! log with an entry of that term also has that first entry, so the record outlives this leader.
 
 use super::entry_cache::{EntryId, LAST_PART};
-use super::members::MemberAddress;
+use super::members::{MEMBERS_MAX, MemberAddress};
 use super::{Group, Member, Peer, Peers, Witnesses, is_unique_by, majority};
 use bytes::Bytes;
 use raft::StateRole;
@@ -51,9 +51,6 @@ pub const ABSENT_WAIT: Duration = Duration::from_secs(60);
 const START_WAIT: Duration = Duration::from_secs(1);
 /// A voter that is silent for this long is considered unresponsive.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
-
-/// Equals the maximum size of a group.
-const EMPTY_SERVERS_MAX: usize = 2048;
 
 /// The votes that a candidate has received.
 #[derive(Debug, Default)]
@@ -104,7 +101,7 @@ fn is_loss_entry(data: &[u8]) -> bool {
 impl Ballot {
     pub(super) fn record_join(&mut self, peer: Peer, id: u64, is_empty: bool) {
         self.empty_servers.retain(|other| other.peer != peer);
-        if is_empty && self.empty_servers.len() < EMPTY_SERVERS_MAX {
+        if is_empty && self.empty_servers.len() < MEMBERS_MAX {
             self.empty_servers.push(MemberAddress { peer, id });
         }
     }
@@ -121,7 +118,7 @@ impl Ballot {
             overdue: _,
             running: _,
         } = self;
-        assert!(empty_servers.len() <= EMPTY_SERVERS_MAX);
+        assert!(empty_servers.len() <= MEMBERS_MAX);
         assert!(is_unique_by(votes, |vote| vote.from), "a voter counts once");
         assert!(votes.iter().all(|vote| vote.term == votes[0].term));
     }

@@ -21,7 +21,7 @@ mod records;
 use crate::{Body, Frame, RepairStep, SnapshotStep};
 use bytes::Bytes;
 use pacing::Pacing;
-use queue::Queue;
+use queue::{Queue, is_large};
 use raft::eraftpb::MessageType;
 use records::{Reader, Record, Writer};
 use std::time::Duration;
@@ -157,9 +157,7 @@ impl Channel {
             Body::Snapshot(_, SnapshotStep::Chunk { .. })
             | Body::Repair(_, RepairStep::Chunk { .. }) => return Some(&mut self.snapshots),
             Body::Raft(message) if !message.entries.is_empty() => {
-                !self.entries.is_empty()
-                    || frame.max_encoded_len() > PART_BYTES
-                    || !self.pacing.has_capacity(now)
+                !self.entries.is_empty() || is_large(frame) || !self.pacing.poll_capacity(now)
             }
             Body::Raft(message) if message.msg_type != MessageType::MsgAppend => false,
             // An empty append or a quiesce frame must not overtake the stream's queued appends. An
@@ -248,7 +246,7 @@ impl Channel {
             if self.pacing.poll_probe(now) {
                 self.writer(sink).probe(true);
             }
-            if !self.pacing.has_capacity(now) || sink.pending() >= SINK_FILL_BYTES {
+            if !self.pacing.poll_capacity(now) || sink.pending() >= SINK_FILL_BYTES {
                 return;
             }
 

@@ -65,9 +65,10 @@ impl Pacing {
         }
     }
 
-    /// Whether more entries may be sent.
+    /// Returns whether more entries may be sent. The caller must have some to send, because
+    /// reaching the limit here counts as a delayed frame.
     #[inline]
-    pub(super) fn has_capacity(&mut self, now: MonoTime) -> bool {
+    pub(super) fn poll_capacity(&mut self, now: MonoTime) -> bool {
         let in_flight = self.sent - self.acked;
         if in_flight >= LIMIT_MIN {
             self.end_period_if_due(now);

@@ -186,7 +186,9 @@ impl PartialFrame {
     }
 }
 
-fn is_large(frame: &Frame) -> bool {
+/// Whether a frame is sent in parts.
+#[inline]
+pub(super) fn is_large(frame: &Frame) -> bool {
     frame.max_encoded_len() > PART_BYTES
 }
 
