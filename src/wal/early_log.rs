@@ -154,7 +154,7 @@ impl EarlyLog {
 
     /// Whether a stream may currently be acknowledged before its fsync. If the stream has no mark,
     /// one is created, and the result is `false` until that mark is durable.
-    pub(crate) fn admits(&mut self, stream: u64, now: MonoTime) -> bool {
+    pub(crate) fn admit(&mut self, stream: u64, now: MonoTime) -> bool {
         let oldest = self.unflushed.front();
         let is_behind = oldest.is_some_and(|oldest| now.since(*oldest) >= UNFLUSHED_AGE_MAX);
         if self.is_closing || now < self.paused_until || is_behind {
@@ -177,7 +177,7 @@ impl EarlyLog {
         bytes: usize,
         now: MonoTime,
     ) -> Option<&mut Batch> {
-        if self.is_writing() || !self.admits(stream, now) {
+        if self.is_writing() || !self.admit(stream, now) {
             return None;
         }
 

@@ -230,6 +230,8 @@ impl MemberLog {
         let mut bytes = 0;
         for logged in self.entries.range_mut(positions) {
             let entry_bytes = ENTRY_BYTES_MAX + logged.entry.data.len();
+            // Unlike `Batch::fits_record`, report only this entry as rejected. It starts a record
+            // of its own in the next batch.
             if RECORD_BYTES_MAX + bytes + entry_bytes > batch.remaining_capacity() {
                 batch.rejected_bytes = batch.rejected_bytes.max(RECORD_BYTES_MAX + entry_bytes);
                 break;

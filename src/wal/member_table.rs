@@ -80,6 +80,14 @@ struct StateInFlight {
     outgoing: Vec<(ShardId, WalMessage)>,
 }
 
+/// Selects one of the two queues of members.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Priority {
+    /// The members that keep an old file from being retired.
+    Urgent,
+    Normal,
+}
+
 /// The state of the WAL's writer when an update arrives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriterStatus {
@@ -399,11 +407,10 @@ impl<O: Copy> MemberTable<O> {
 
     /// Offers the members in one queue to `batch`. A member that does not fit moves to the back of
     /// the queue.
-    pub(crate) fn fill(&mut self, batch: &mut Batch, is_urgent: bool) {
-        let queue = if is_urgent {
-            &mut self.urgent_queue
-        } else {
-            &mut self.queue
+    pub(crate) fn fill(&mut self, batch: &mut Batch, priority: Priority) {
+        let queue = match priority {
+            Priority::Urgent => &mut self.urgent_queue,
+            Priority::Normal => &mut self.queue,
         };
 
         for _ in 0..queue.len() {

@@ -315,7 +315,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
     }
 
     fn may_ack_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: MonoTime) -> bool {
-        !self.unflushed.is_overdue(stream, now) && early.is_some_and(|log| log.admits(stream, now))
+        !self.unflushed.is_overdue(stream, now) && early.is_some_and(|log| log.admit(stream, now))
     }
 
     /// Applies `change` to a stream, lets the stream make progress, and records what it is waiting

@@ -1,9 +1,10 @@
 //! The WAL's work at the end of a turn (a pass of the shard's event loop): zeroing deleted data
 //! (erasure), retiring old files, writing the next batch, and handling its result. *Hot path.*
 
-use super::{BatchInFlight, EarlierRuns, Wal};
+use super::{BatchInFlight, DelayedWrite, EarlierRuns, Wal};
 use crate::file_ring::{FileDemand, RETRY_AFTER};
 use crate::format::{Batch, BatchHeader, Key, lower_half};
+use crate::member_table::Priority;
 use crate::output_queue::JobPurpose;
 use crate::outputs::{BLOCK, BatchWrite, Output, WalJob};
 use std::time::Duration;
@@ -22,17 +23,17 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<O: Copy + Ord> Wal<O> {
     pub(super) fn next_deadline(&self) -> MonoTime {
-        let retry = match &self.in_flight {
-            Some(batch) if batch.failed_write.is_some() => batch.retry_at,
-            _ => MonoTime::NEVER,
-        };
+        let retry = self
+            .in_flight
+            .as_ref()
+            .and_then(|batch| batch.retry.as_ref());
         let removal = match self.earlier_runs {
             EarlierRuns::RemoveAt(at) => at,
             _ => MonoTime::NEVER,
         };
 
         let times = [
-            retry,
+            retry.map_or(MonoTime::NEVER, |retry| retry.due_at),
             removal,
             self.erase_at(),
             self.idle_at,
@@ -97,10 +98,9 @@ impl<O: Copy + Ord> Wal<O> {
             self.earlier_runs = EarlierRuns::BeingRemoved;
         }
         if let Some(batch) = &mut self.in_flight
-            && batch.retry_at <= self.now
-            && let Some(write) = batch.failed_write.take()
+            && let Some(retry) = batch.retry.take_if(|retry| retry.due_at <= self.now)
         {
-            self.outputs.push(Output::BatchWrite(write));
+            self.outputs.push(Output::BatchWrite(retry.write));
         }
 
         self.try_write_batch();
@@ -255,8 +255,9 @@ impl<O: Copy + Ord> Wal<O> {
         self.retirement.blocking = blockers.keys;
     }
 
-    /// The oldest batch that is still needed, apart from those being written or filled.
-    fn oldest_needed(&mut self) -> u64 {
+    /// Drops the blockers that have released their batches. Returns the oldest batch that is still
+    /// needed, apart from those being written or filled.
+    fn advance_retirement(&mut self) -> u64 {
         let first_kept = self.retirement.first_kept;
         while let Some(key) = self.retirement.blocking.last() {
             let is_needed = if key.is_member {
@@ -275,8 +276,8 @@ impl<O: Copy + Ord> Wal<O> {
         first_kept.max(self.ring.first_batch())
     }
 
-    /// Whether all members of earlier runs are in durable batches.
-    fn supersedes(&mut self) -> bool {
+    /// Forgets the members of earlier runs that have been rewritten. Returns whether all are.
+    fn advance_superseding(&mut self) -> bool {
         let EarlierRuns::Superseding(unwritten) = &mut self.earlier_runs else {
             return self.durable_header.supersedes;
         };
@@ -287,7 +288,7 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Fills a batch, and submits it if there is a reason to write and space to do so.
     fn write_batch(&mut self) {
-        let supersedes = self.supersedes();
+        let supersedes = self.advance_superseding();
         let is_idle = self.idle_at <= self.now || self.is_stopping;
         if self.idle_at <= self.now {
             self.idle_at = MonoTime::NEVER;
@@ -301,7 +302,7 @@ impl<O: Copy + Ord> Wal<O> {
             .map_or(0, |batch| batch.rejected_bytes as u64);
         let has_records = batch.as_ref().is_some_and(|batch| !batch.keys.is_empty());
 
-        let oldest = self.oldest_needed();
+        let oldest = self.advance_retirement();
         let spares = if self.demand().is_closing {
             0
         } else {
@@ -365,8 +366,7 @@ impl<O: Copy + Ord> Wal<O> {
             header,
             early_batch_covered: self.last_early_in_batches(),
             error: None,
-            failed_write: None,
-            retry_at: MonoTime::NEVER,
+            retry: None,
         });
     }
 
@@ -385,16 +385,15 @@ impl<O: Copy + Ord> Wal<O> {
             .min(BATCH_BYTES_MAX.max(blocked_record_capacity));
         let mut batch = self.start_batch(number, capacity);
 
-        // `true` selects the urgent members, which keep an old file from being retired.
-        self.members.fill(&mut batch, true);
+        self.members.fill(&mut batch, Priority::Urgent);
 
         // Alternate the order, so that neither members nor streams starve when batches are full.
         if number.is_multiple_of(2) {
-            self.members.fill(&mut batch, false);
+            self.members.fill(&mut batch, Priority::Normal);
         }
         self.write_behind.fill(&mut batch, &self.view());
         if !number.is_multiple_of(2) {
-            self.members.fill(&mut batch, false);
+            self.members.fill(&mut batch, Priority::Normal);
         }
         batch
     }
@@ -437,8 +436,8 @@ impl<O: Copy + Ord> Wal<O> {
         if in_flight.error.replace(error).is_none() {
             self.outputs.push(Output::BatchWrite(write));
         } else {
-            in_flight.failed_write = Some(write);
-            in_flight.retry_at = self.now.after(RETRY_AFTER);
+            let due_at = self.now.after(RETRY_AFTER);
+            in_flight.retry = Some(DelayedWrite { write, due_at });
         }
     }
 
@@ -446,7 +445,7 @@ impl<O: Copy + Ord> Wal<O> {
     fn update_write_error(&mut self) {
         let had_error = self.write_error.is_some();
         self.write_error = match &self.in_flight {
-            Some(batch) if batch.failed_write.is_some() => batch.error,
+            Some(batch) if batch.retry.is_some() => batch.error,
             Some(_) => self.write_error,
             None if self.is_blocked => self.ring.allocation_error(),
             None => None,

@@ -63,9 +63,14 @@ struct BatchInFlight {
     early_batch_covered: u64,
     /// The error of its last failed write.
     error: Option<FileError>,
-    /// The write, while it is waiting for `retry_at`.
-    failed_write: Option<BatchWrite>,
-    retry_at: MonoTime,
+    /// Set while a failed write is waiting to be submitted again.
+    retry: Option<DelayedWrite>,
+}
+
+#[derive(Debug)]
+struct DelayedWrite {
+    write: BatchWrite,
+    due_at: MonoTime,
 }
 
 /// The work of making all data independent of the oldest files.
@@ -304,7 +309,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// Whether the shutdown is complete, or was abandoned after a failure. It never waits for a
     /// timer or for another shard.
     pub fn is_stopped(&self) -> bool {
-        let is_writing = matches!(&self.in_flight, Some(batch) if batch.failed_write.is_none());
+        let is_writing = matches!(&self.in_flight, Some(batch) if batch.retry.is_none());
         let has_work =
             self.is_dirty || self.early_log.is_writing() || !self.outputs.outputs.is_empty();
         self.is_stopping && !has_work && !is_writing && self.outputs.jobs.is_empty()
