@@ -90,7 +90,7 @@ impl LossCause {
     }
 
     /// The value for [`PENDING_LOSS_STATE`]. Release 0.5 writes an empty value, which means a power
-    /// cut.
+    /// cut. `PendingLoss::from_state` decodes it.
     pub fn as_state(self) -> &'static [u8] {
         match self {
             LossCause::PowerCut => b"",
@@ -105,19 +105,6 @@ impl LossCause {
             value.put_varint(floor);
         }
         value
-    }
-
-    /// Decodes the floor from a state value, or returns 0 if it has none.
-    pub fn floor_in_state(value: &[u8]) -> Sequence {
-        let rest = value.strip_prefix(LossCause::LostMajority.as_state());
-        rest.and_then(|mut rest| rest.take_varint()).unwrap_or(0)
-    }
-
-    pub fn from_state(value: &[u8]) -> LossCause {
-        match value {
-            [] => LossCause::PowerCut,
-            _ => LossCause::LostMajority,
-        }
     }
 
     fn from_number(number: u64) -> LossCause {

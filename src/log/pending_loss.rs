@@ -18,16 +18,19 @@ pub struct PendingLoss {
 
 impl PendingLoss {
     pub fn from_state(value: &[u8]) -> PendingLoss {
-        match value.strip_prefix(DAMAGE_PREFIX) {
-            Some(mut rest) => PendingLoss {
-                cause: LossCause::Damage,
-                floor: rest.take_varint().unwrap_or(0),
-            },
-            None => PendingLoss {
-                cause: LossCause::from_state(value),
-                floor: LossCause::floor_in_state(value),
-            },
-        }
+        // The value is the name of the cause, which the floor may follow. Any unknown name counts
+        // as a lost majority.
+        let (cause, mut rest) = if value.is_empty() {
+            (LossCause::PowerCut, value)
+        } else if let Some(rest) = value.strip_prefix(DAMAGE_PREFIX) {
+            (LossCause::Damage, rest)
+        } else {
+            let rest = value.strip_prefix(LossCause::LostMajority.as_state());
+            (LossCause::LostMajority, rest.unwrap_or_default())
+        };
+
+        let floor = rest.take_varint().unwrap_or(0);
+        PendingLoss { cause, floor }
     }
 
     pub(crate) fn to_state(self) -> Vec<u8> {

@@ -77,7 +77,7 @@ impl DamageReport {
             || self.duplicate_records > 0
     }
 
-    /// Records that `bytes` damaged bytes of `file` have been repaired.
+    /// Records that `bytes` damaged bytes of `file` are repaired, or are not damage after all.
     pub(crate) fn remove_damaged(&mut self, file: FileNumber, mut bytes: u64) {
         self.damaged.retain_mut(|(number, total)| {
             if *number == file {

@@ -39,7 +39,8 @@ fn state_memory_bytes(state: &SavedState) -> usize {
     values.map(|value| value.len() + VALUE_OVERHEAD_BYTES).sum()
 }
 
-/// Applies a state record to the states that were read so far. Other records are ignored.
+/// Applies a state record to the states that were read so far. Other records are ignored. An open
+/// log uses [`StateValues::apply`], which must have the same effect, and also counts memory.
 pub(crate) fn apply_to_saved(states: &mut BTreeMap<Box<[u8]>, SavedState>, record: &Record<'_>) {
     match *record {
         Record::PutState { name, value } => {
@@ -94,7 +95,7 @@ impl StateValues {
         self.ids_bytes = ids.map(|(_, state)| state_memory_bytes(state)).sum();
     }
 
-    /// Applies a state record.
+    /// Applies a state record, like [`apply_to_saved`], and updates the counts.
     pub(crate) fn apply(&mut self, record: &Record<'_>) {
         let count_before = self.values.len();
         let bytes_before = self.values_bytes;

@@ -252,11 +252,10 @@ impl Cache {
         }
 
         if let Some(open) = segments.back_mut()
-            && let Some(file) = &open.file
-            && file.durable == open.content.end()
+            && open.durable() == open.content.end()
             && let Some(closed) = open.content.close_tail()
         {
-            self.add_written(file.number, closed);
+            self.add_written(open.number(), closed);
         }
 
         self.trim_written(0, segments);
@@ -378,11 +377,10 @@ impl LogCache<'_> {
 
         // Close the open segment's tail into a chunk, so that a later sweep can evict it.
         if let Some(open) = segments.back_mut()
-            && let Some(file) = &open.file
-            && file.durable == open.content.end()
+            && open.durable() == open.content.end()
             && let Some(closed) = open.content.close_early()
         {
-            files.cache.add_written(file.number, closed);
+            files.cache.add_written(open.number(), closed);
         }
 
         files.indexer(self.messages).sweep(reason);

@@ -66,7 +66,7 @@ impl EmptyFiles {
     /// Whether the open segment is drained (large, but without live messages), and already was at
     /// the previous call, with no message appended since. Without this delay, a work queue that
     /// keeps up would constantly get new files.
-    pub(crate) fn is_still_drained(&mut self, messages: &Messages) -> bool {
+    pub(crate) fn poll_drained(&mut self, messages: &Messages) -> bool {
         let drained_at = messages.segments.is_drained().then_some(messages.next);
         let previous = std::mem::replace(&mut self.drained_at, drained_at);
         drained_at.is_some() && previous == drained_at
@@ -74,7 +74,7 @@ impl EmptyFiles {
 
     /// Returns the closed files that may be removed next. Returns `None` if there are none, or
     /// another removal is in flight. Resubmits a failed removal.
-    pub(crate) fn candidates(
+    pub(crate) fn poll_closed(
         &mut self,
         segments: &Segments,
         requests: &mut FileOpQueue,

@@ -20,7 +20,7 @@ use super::writer::CommitWriter;
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, FileOpKind};
 use crate::format::head::{PreviousSegment, SegmentHeader};
-use crate::format::record::{self, COMMIT_BYTES, Record, Salt, length};
+use crate::format::record::{self, COMMIT_BYTES, Salt, length};
 use crate::messages::segments::Segments;
 use bytes::Bytes;
 
@@ -69,9 +69,7 @@ pub fn progress_mark(
     for byte in last_record.iter_mut().rev() {
         *byte = *backwards.next()?;
     }
-    let Record::Commit(commit) = record::parse(&last_record)? else {
-        return None;
-    };
+    let commit = record::parse_commit(&last_record)?;
 
     let end = offset + length(chunks.iter().map(Bytes::len).sum());
     let segment = PreviousSegment {

@@ -38,8 +38,9 @@ struct ManifestInputs {
 }
 
 impl Manifests {
-    /// Whether removing `file` must wait for a new manifest. If so, the next batch includes one.
-    pub(crate) fn requires_new_manifest(&mut self, file: FileNumber) -> bool {
+    /// Requests a new manifest in the next batch, if the last one lists `file` as needed. Returns
+    /// whether it did. The removal of `file` must then wait for that batch.
+    pub(crate) fn request_update_for(&mut self, file: FileNumber) -> bool {
         let last = self.last_written.as_ref();
         let status = last.and_then(|last| last.closed.get(&file));
         let is_needed = status == Some(&SegmentStatus::Needed);

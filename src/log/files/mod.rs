@@ -64,7 +64,7 @@ use emptied::EmptyFiles;
 use end::EndMark;
 use erasing::Eraser;
 use holes::Holes;
-use indexing::IndexFiles;
+use indexing::{IndexFiles, Pinned};
 use leftovers::Leftovers;
 use manifests::Manifests;
 use names::FileNames;
@@ -143,7 +143,8 @@ impl Files {
         self.damage_report = (*report != DamageReport::default()).then(|| Box::new(report.clone()));
         self.requests.set_next_ticket(next_ticket);
         self.writer.start_after(messages.next, messages.last_time);
-        self.index.pin_all();
+        // Everything stays in memory until the log's owner chooses what to pin.
+        self.index.pinned = Pinned::All;
 
         for segment in messages.segments.iter() {
             if segment.has_tail() {

@@ -195,9 +195,9 @@ impl StateLocations {
         self.removals.len() as u64 * REMOVAL_BYTES
     }
 
-    /// Returns what prevents `file` from being removed. `any_file_exists` checks whether any file
-    /// in a range of numbers exists.
-    pub(crate) fn removal_blocker(
+    /// Forgets the removals that no older file needs, and returns what still prevents `file` from
+    /// being removed. `any_file_exists` checks whether any file in a range of numbers exists.
+    pub(crate) fn poll_removal_blocker(
         &mut self,
         file: FileNumber,
         any_file_exists: impl Fn(Range<FileNumber>) -> bool,
@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     fn held(states: &mut StateLocations, file: u32, there: &[u32]) -> Option<RemovalBlocker> {
-        states.removal_blocker(FileNumber(file), |range| {
+        states.poll_removal_blocker(FileNumber(file), |range| {
             there
                 .iter()
                 .any(|number| range.contains(&FileNumber(*number)))

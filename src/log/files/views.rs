@@ -18,7 +18,7 @@ use super::Files;
 use super::reading::{lookup, zero_padded};
 use super::requests::Purpose;
 use crate::format::file_op::{FileNumber, FileOpKind, FileResult};
-use crate::format::record::{self, Record, Salt, length};
+use crate::format::record::{self, Salt, length};
 use crate::messages::Messages;
 use crate::messages::segment::{OffsetMap, Segment};
 use crate::{Lookup, Sequence};
@@ -249,10 +249,8 @@ impl<'a> LogViews<'a> {
 }
 
 fn parse_message(bytes: Option<&[u8]>) -> Lookup<'_> {
-    match bytes.and_then(record::parse) {
-        Some(Record::Message(message)) => Lookup::Ready(message),
-        _ => Lookup::Damaged,
-    }
+    let message = bytes.and_then(record::parse_message);
+    message.map_or(Lookup::Damaged, Lookup::Ready)
 }
 
 impl Views {

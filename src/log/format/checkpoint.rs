@@ -19,7 +19,7 @@
 //! ```
 
 use super::body::{add_field, next_field};
-use super::file_op::FileNumber;
+use super::file_op::{FileNumber, LISTED_FILE_BYTES};
 use super::record::{length, sequence_at, u32_at, u64_at};
 use crate::LogState;
 use std::collections::BTreeMap;
@@ -139,10 +139,10 @@ impl Checkpoint {
             subjects: u64_at(content, 64)?,
         };
 
-        // The file count is at offset 72. Each file takes 12 bytes.
+        // The file count is at offset 72.
         let (files, states) = content
             .get(76..)?
-            .split_at_checked(12 * u32_at(content, 72)? as usize)?;
+            .split_at_checked(LISTED_FILE_BYTES * u32_at(content, 72)? as usize)?;
         Some(Checkpoint {
             files: FileNumber::decode_listing(files),
             state,

@@ -27,6 +27,9 @@ pub(crate) struct FileRange {
     pub(crate) range: Range<u32>,
 }
 
+/// The size of one file in a listing: its number, and its length.
+pub(super) const LISTED_FILE_BYTES: usize = size_of::<u32>() + size_of::<u64>();
+
 const END_MARK_NAME: &str = "end";
 const CHECKPOINT_NAME: &str = "checkpoint";
 const CHECKPOINT_DRAFT_NAME: &str = "checkpoint.new";
@@ -168,7 +171,7 @@ impl FileNumber {
 
     /// The inverse of [`FileNumber::encode_listing`].
     pub(crate) fn decode_listing(listing: &[u8]) -> Vec<(FileNumber, u64)> {
-        let (entries, _) = listing.as_chunks::<12>();
+        let (entries, _) = listing.as_chunks::<LISTED_FILE_BYTES>();
         entries
             .iter()
             .filter_map(|entry| Some((FileNumber(u32_at(entry, 0)?), u64_at(entry, 4)?)))

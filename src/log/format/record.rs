@@ -352,7 +352,16 @@ pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
     })
 }
 
-/// Decodes a message record. `None` for any other kind.
+/// Decodes a commit record. `None` for any other kind.
+pub(crate) fn parse_commit(record: &[u8]) -> Option<Commit> {
+    match parse(record)? {
+        Record::Commit(commit) => Some(commit),
+        _ => None,
+    }
+}
+
+/// Decodes a message record. `None` for any other kind. This is the part of [`parse`] that every
+/// read needs, and must split the record in the same way.
 #[inline]
 pub(crate) fn parse_message(record: &[u8]) -> Option<Stored<'_>> {
     let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;

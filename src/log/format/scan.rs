@@ -13,7 +13,7 @@
 //! it finds an incomplete batch.
 
 use crate::format::head::HEAD_BYTES;
-use crate::format::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
+use crate::format::record::{self, COMMIT_BYTES, Commit, Salt, length, parse_commit};
 use memchr::memmem;
 use std::ops::Range;
 
@@ -71,13 +71,6 @@ fn salt_of_commit_at(data: &[u8], offset: usize) -> Option<Salt> {
     let previous = data.get(previous_offset..batch_start)?;
     parse_commit(record::verified(previous, salt, length(previous_offset))?)?;
     Some(salt)
-}
-
-fn parse_commit(record: &[u8]) -> Option<Commit> {
-    match record::parse(record)? {
-        Record::Commit(commit) => Some(commit),
-        _ => None,
-    }
 }
 
 impl SegmentScan {

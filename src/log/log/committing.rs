@@ -279,7 +279,7 @@ impl Log {
         if let Some(files) = &mut self.files {
             files.retry();
             self.views.retry();
-            if !files.is_deleted && files.empty_files.is_still_drained(&self.messages) {
+            if !files.is_deleted && files.empty_files.poll_drained(&self.messages) {
                 self.roll_segment();
             }
         }

@@ -152,7 +152,8 @@ impl Log {
         self.messages.next - 1
     }
 
-    /// Like `skip_one`, but also sets the last message's time to `time`.
+    /// Like `skip_one`, but also sets the last message's time to `time`, and reports the sequence
+    /// to [`Log::take_removals`].
     pub fn skip_at(&mut self, time: u64) -> Sequence {
         self.record_change(&Change::SkipTo(self.messages.next + 1, time));
         self.collect_removal(self.messages.next, self.messages.next);

@@ -16,7 +16,7 @@ impl Log {
             return;
         };
         let segments = &self.messages.segments;
-        let Some(candidates) = files.empty_files.candidates(segments, &mut files.requests) else {
+        let Some(candidates) = files.empty_files.poll_closed(segments, &mut files.requests) else {
             return;
         };
         let durable_changes = files.writer.durable();
@@ -88,7 +88,7 @@ impl Log {
         self.changes += u64::from(open_file.is_none_or(|file| file.durable <= HEAD_BYTES));
 
         let files = self.files.as_mut()?;
-        self.changes += u64::from(files.manifests.requires_new_manifest(number));
+        self.changes += u64::from(files.manifests.request_update_for(number));
         files.empty_files.schedule(number, self.changes);
         Some(self.changes)
     }
@@ -108,7 +108,7 @@ impl Log {
                     .get(next)
                     .is_some_and(|segment| segment.number() < range.end)
             };
-            match files.states.removal_blocker(number, any_file_exists) {
+            match files.states.poll_removal_blocker(number, any_file_exists) {
                 None => return Some(()),
                 Some(RemovalBlocker::Value) => return None,
                 Some(RemovalBlocker::Folded) => {

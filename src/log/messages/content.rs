@@ -49,9 +49,17 @@ struct Chunk {
     /// Bytes of removed messages in the chunk.
     removed_bytes: usize,
     usage: Cell<Usage>,
-    /// `None` unless the chunk was read for a sequential reader. Otherwise, whether a cursor has
-    /// entered it.
-    entered_state: Cell<Option<bool>>,
+    replay: Cell<ReplayState>,
+}
+
+/// A chunk's part in a replay, which is a sequential read of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReplayState {
+    /// The chunk was written, or read for random access.
+    None,
+    /// The chunk was read for a sequential reader, and no cursor has entered it yet.
+    Loaded,
+    Entered,
 }
 
 /// Why a chunk is read.
@@ -88,6 +96,19 @@ pub(crate) enum Usage {
     Used,
     /// The chunk was loaded for a reader that has not received its record yet.
     Awaited,
+}
+
+impl Usage {
+    /// The usage after one more visit of the cache. `None` if the data is due for eviction. Chunks
+    /// and index entries age by this same rule.
+    pub(crate) fn aged(self, reason: EvictionReason) -> Option<Usage> {
+        match (self, reason) {
+            (Usage::Awaited, EvictionReason::NeedBytes(_)) => Some(Usage::Awaited),
+            (Usage::Awaited, EvictionReason::Periodic) => Some(Usage::Used),
+            (Usage::Used, _) => Some(Usage::Unused),
+            (Usage::Unused, _) => None,
+        }
+    }
 }
 
 /// Why a log's owner evicts from its cache.
@@ -204,12 +225,14 @@ impl SegmentContent {
         }
 
         let chunk = &self.chunks[self.chunk_at(offset)?];
-        let was_entered = chunk.entered_state.get();
-        chunk.entered_state.set(was_entered.map(|_| true));
+        let is_first = chunk.replay.get() == ReplayState::Loaded;
+        if is_first {
+            chunk.replay.set(ReplayState::Entered);
+        }
         if !is_reread || chunk.usage.get() == Usage::Awaited {
             chunk.usage.set(Usage::Used);
         }
-        Some((chunk.window(), was_entered == Some(false)))
+        Some((chunk.window(), is_first))
     }
 
     /// Records that a sequential reader has reached the chunk at `start`. If it came from the
@@ -217,7 +240,7 @@ impl SegmentContent {
     pub(crate) fn mark_previous_passed(&self, start: u32) -> Option<Range<u32>> {
         let previous = &self.chunks[self.chunk_at(start)?.checked_sub(1)?];
         let is_near = ((start - previous.end) as usize) < CHUNK_BYTES / 4;
-        if !is_near || previous.entered_state.get() != Some(true) {
+        if !is_near || previous.replay.get() != ReplayState::Entered {
             return None;
         }
 
@@ -321,7 +344,7 @@ impl SegmentContent {
             chunk.usage.set(Usage::Awaited);
         }
         if origin != ReadOrigin::Random {
-            chunk.entered_state.set(Some(false));
+            chunk.replay.set(ReplayState::Loaded);
         }
         self.chunks.insert(index, chunk);
     }
@@ -347,19 +370,16 @@ impl SegmentContent {
         };
 
         let usage = &self.chunks[index].usage;
-        match (usage.get(), reason) {
-            (Usage::Awaited, EvictionReason::NeedBytes(_)) => {}
-            (Usage::Awaited, EvictionReason::Periodic) => usage.set(Usage::Used),
-            (Usage::Used, _) => usage.set(Usage::Unused),
-            (Usage::Unused, _) => {
-                self.chunks.remove(index);
-                if self.chunks.is_empty() {
-                    self.chunks = Vec::new();
-                }
-                return true;
-            }
+        if let Some(aged) = usage.get().aged(reason) {
+            usage.set(aged);
+            return false;
         }
-        false
+
+        self.chunks.remove(index);
+        if self.chunks.is_empty() {
+            self.chunks = Vec::new();
+        }
+        true
     }
 
     /// Closes the tail into a chunk, unless it is empty.
@@ -431,7 +451,7 @@ impl Chunk {
             bytes,
             removed_bytes,
             usage: Cell::new(Usage::Used),
-            entered_state: Cell::new(None),
+            replay: Cell::new(ReplayState::None),
         }
     }
 

@@ -108,9 +108,7 @@ fn find_salt(file: &[u8]) -> Option<Salt> {
     let mut offsets = memmem::rfind_iter(file, &pattern);
     offsets.find_map(|offset| {
         let commit = candidate_record(file, offset)?;
-        let Record::Commit(_) = record::parse(commit)? else {
-            return None;
-        };
+        record::parse_commit(commit)?;
         let salt = record::recover_salt(commit, length(offset))?;
 
         // Find the preceding record: one whose length makes it end exactly where the commit record

@@ -81,13 +81,9 @@ impl TornErasures {
             let FileRange { file, range } = &candidate.location;
             if candidate.is_erase_requested
                 && !report.lost.iter().any(|lost| candidate.overlaps(lost))
-                && let Some(index) = report.damaged.iter().position(|(number, _)| number == file)
+                && report.damaged.iter().any(|(number, _)| number == file)
             {
-                let (_, damaged_bytes) = &mut report.damaged[index];
-                *damaged_bytes = damaged_bytes.saturating_sub(range.len() as u64);
-                if *damaged_bytes == 0 {
-                    report.damaged.remove(index);
-                }
+                report.remove_damaged(*file, range.len() as u64);
                 locations.push(candidate.location);
             }
         }

@@ -3,7 +3,7 @@
 
 use super::{Indexer, Pinned};
 use crate::format::file_op::FileNumber;
-use crate::messages::content::{EvictionReason, Usage};
+use crate::messages::content::EvictionReason;
 
 /// Maximum number of summaries built per sweep. Each takes about 100 µs.
 const SUMMARIES_PER_SWEEP: usize = 2;
@@ -30,16 +30,13 @@ impl Indexer<'_> {
             }
 
             let segment = &self.messages.segments[index];
-            match (segment.usage.get(), reason) {
-                (Usage::Awaited, EvictionReason::NeedBytes(_)) => {}
-                (Usage::Awaited, EvictionReason::Periodic) => segment.usage.set(Usage::Used),
-                (Usage::Used, _) => segment.usage.set(Usage::Unused),
-                (Usage::Unused, _) if segment.has_summary() => self.evict(index),
-                (Usage::Unused, _) if summaries_built < SUMMARIES_PER_SWEEP => {
-                    summaries_built += 1;
-                    self.evict(index);
-                }
-                (Usage::Unused, _) => {}
+            if let Some(aged) = segment.usage.get().aged(reason) {
+                segment.usage.set(aged);
+            } else if segment.has_summary() {
+                self.evict(index);
+            } else if summaries_built < SUMMARIES_PER_SWEEP {
+                summaries_built += 1;
+                self.evict(index);
             }
         }
     }
@@ -58,10 +55,10 @@ impl Indexer<'_> {
                 continue;
             }
 
-            match segment.usage.get() {
-                Usage::Awaited => {}
-                Usage::Used => segment.usage.set(Usage::Unused),
-                Usage::Unused => self.evict(index),
+            // This is not a periodic sweep, so entries that a reader awaits stay as they are.
+            match segment.usage.get().aged(EvictionReason::NeedBytes(1)) {
+                Some(aged) => segment.usage.set(aged),
+                None => self.evict(index),
             }
         }
     }

@@ -114,11 +114,6 @@ impl IndexFiles {
         self.update_totals(segment);
     }
 
-    /// Pins everything after the log has been opened, until its owner chooses what to pin.
-    pub(super) fn pin_all(&mut self) {
-        self.pinned = Pinned::All;
-    }
-
     /// Whether a segment's entries are evicted, or may be at any time.
     pub(crate) fn is_evictable(&self, segment: &Segment) -> bool {
         segment.is_evicted() || segment.index_file.is_some() && self.pinned != Pinned::All
