@@ -27,7 +27,7 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
-        if import_path.is_response && is_server_request(message.subject) {
+        if import_path.forbids_server_requests && is_server_request(message.subject) {
             return false;
         }
 

@@ -1,5 +1,6 @@
 //! The path of one message through accounts. *Off the hot path.*
 
+use super::LeafSource;
 use crate::account::{ExportId, ServiceImport};
 use crate::lanes::Sender;
 use crate::router::{Publisher, Watch as _};
@@ -15,15 +16,18 @@ pub(super) struct ImportPath<'a> {
     /// The account in which the message was published.
     origin_account: AccountId,
     pub(super) sender: Sender,
+    /// Whether the sender's own subscriptions get the message. Only a publisher can turn this off.
     pub(super) echo: bool,
-    /// Whether the message came from another server.
+    /// Whether the message came from another server of this system, and not from a leaf node. A
+    /// latency measurement then waits for that server's half.
     pub(super) is_from_other_server: bool,
     /// `None` if the message has not been delivered in its first account yet. Otherwise, whether
     /// any subscription there received it.
     pub(super) reached_in_first_account: Option<bool>,
-    /// Whether the message is a response, or was produced by the server or a stream. No permission
-    /// was checked for its subject, so it must not be executed as a request.
-    pub(super) is_response: bool,
+    /// Whether the message is dropped in any account where its subject is a request to a server.
+    /// Set for responses, events and the output of streams, because a client may have chosen their
+    /// subject, and no permission was checked for it.
+    pub(super) forbids_server_requests: bool,
     /// The number of paths that the message takes from its current account: one per import that
     /// leads to a subscriber, plus one for all subscribers in the account itself.
     pub(super) responders: usize,
@@ -53,19 +57,14 @@ pub(super) struct Crossing<'a> {
 }
 
 impl<'a> ImportPath<'a> {
-    pub(super) fn new(
-        origin_account: AccountId,
-        sender: Sender,
-        echo: bool,
-        describe: Describe<'a>,
-    ) -> ImportPath<'a> {
+    pub(super) fn new(origin_account: AccountId, sender: Sender, describe: Describe<'a>) -> Self {
         ImportPath {
             origin_account,
             sender,
-            echo,
+            echo: true,
             is_from_other_server: false,
             reached_in_first_account: None,
-            is_response: false,
+            forbids_server_requests: false,
             responders: 0,
             shown_subject: None,
             describe,
@@ -76,9 +75,34 @@ impl<'a> ImportPath<'a> {
         }
     }
 
+    /// The path of a message that is published on this shard, with its publisher's `echo` option.
     pub(super) fn from_publisher(publisher: &Publisher<'_>, describe: Describe<'a>) -> Self {
-        let account = publisher.scope.account();
-        ImportPath::new(account, publisher.sender, publisher.echo, describe)
+        ImportPath {
+            echo: publisher.echo,
+            ..ImportPath::new(publisher.scope.account(), publisher.sender, describe)
+        }
+    }
+
+    /// The path of a leaf node's message, which the router has already delivered in its account.
+    pub(super) fn from_leaf(source: LeafSource, describe: Describe<'a>) -> Self {
+        ImportPath {
+            reached_in_first_account: Some(source.is_reached),
+            ..ImportPath::new(source.account, source.sender, describe)
+        }
+    }
+
+    /// The path of a response from another server of this system.
+    pub(super) fn from_link(account: AccountId, sender: Sender, describe: Describe<'a>) -> Self {
+        ImportPath {
+            is_from_other_server: true,
+            ..ImportPath::new(account, sender, describe)
+        }
+    }
+
+    /// The path of a message without a client to describe to a service, such as one that the server
+    /// or a stream has produced.
+    pub(super) fn anonymous(account: AccountId, sender: Sender) -> Self {
+        ImportPath::new(account, sender, &|_| ClientInfo::default())
     }
 
     pub(super) fn has_visited(&self, account: AccountId) -> bool {
@@ -115,14 +139,14 @@ impl<'a> ImportPath<'a> {
         route: impl FnOnce(&mut Self) -> bool,
     ) -> bool {
         self.visited_exports.push(export);
-        let was_response = mem::replace(&mut self.is_response, true);
+        let forbade_server_requests = mem::replace(&mut self.forbids_server_requests, true);
         let sender = self.sender;
         self.sender = sender.for_response();
 
         let reached = route(self);
 
         self.sender = sender;
-        self.is_response = was_response;
+        self.forbids_server_requests = forbade_server_requests;
         self.visited_exports.pop();
         reached
     }

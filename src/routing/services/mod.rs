@@ -25,6 +25,25 @@
 //! | `server_quota` | rate limits on requests to the server's own services |
 //! | `requesters` | the identity of clients that make JetStream requests |
 //!
+//! The entry points differ in who produced the message, and so in their `ImportPath`:
+//!
+//! | entry point | message | may be a server request | counts a drop |
+//! |---|---|---|---|
+//! | `publish`, `publish_traced` | a client's | yes | yes |
+//! | `publish_internal` | the internal client's | if it has a reply subject | yes |
+//! | `cross_from_leaf` | a leaf node's | yes | no |
+//! | `publish_as_server` | the server's request | yes | no |
+//! | `publish_shown` | a stream's output | no | no |
+//! | `publish_server_message` | the server's reply or event | no | no |
+//!
+//! As in [`Router::publish`], `dropped_no_interest` counts what a client has published. The
+//! server and its streams routinely send to subjects without a subscriber. A leaf node's message is
+//! not counted here, because it enters after the router has delivered it.
+//!
+//! `crossings` charges the budget for every crossing, so an entry point charges only a flat cost
+//! for entering the first account. Two charge nothing: a trace is charged by its steps when it
+//! ends, and the cost of a server message is left to the caller that composes it.
+//!
 //! Invariants
 //! - The publisher's shard takes a request through every account of a chain. Other shards only
 //!   deliver it.
@@ -206,7 +225,7 @@ impl Services {
         router.charge(cost::LOOKUP);
         let scope = publisher.scope;
         let mut import_path = ImportPath::from_publisher(&publisher, describe);
-        import_path.is_response = message.reply().is_empty();
+        import_path.forbids_server_requests = message.reply().is_empty();
 
         let reached = self.route_across_accounts(router, scope, message, shared, &mut import_path);
         router.counters.dropped_no_interest += u64::from(!reached);
@@ -227,10 +246,9 @@ impl Services {
         shown_subject: Option<&[u8]>,
     ) -> bool {
         router.charge(cost::IMPORT);
-        let describe = |_| ClientInfo::default();
-        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        let mut import_path = ImportPath::anonymous(account, sender);
         import_path.shown_subject = shown_subject;
-        import_path.is_response = true;
+        import_path.forbids_server_requests = true;
 
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, message, None, &mut import_path)
@@ -249,8 +267,7 @@ impl Services {
         journal: Option<&mut Journal>,
     ) {
         router.charge(cost::LOOKUP);
-        let mut import_path = ImportPath::new(source.account, source.sender, true, describe);
-        import_path.reached_in_first_account = Some(source.is_reached);
+        let mut import_path = ImportPath::from_leaf(source, describe);
         import_path.shown_subject = shown_subject;
         import_path.journal = journal;
 
@@ -268,8 +285,7 @@ impl Services {
     ) {
         router.charge(cost::IMPORT);
         let sender = Sender::server(router.lanes.shard());
-        let describe = |_| ClientInfo::default();
-        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        let mut import_path = ImportPath::anonymous(account, sender);
 
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, message, None, &mut import_path);
@@ -379,10 +395,9 @@ impl Services {
         let mut tail = Vec::with_capacity(headers.len() + payload.len() + 16);
         let message = Message::write(subject, b"", headers, payload, &mut tail);
 
-        let describe = |_| ClientInfo::default();
         let sender = Sender::server(router.lanes.shard());
-        let mut import_path = ImportPath::new(account, sender, true, &describe);
-        import_path.is_response = true;
+        let mut import_path = ImportPath::anonymous(account, sender);
+        import_path.forbids_server_requests = true;
 
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, &message, None, &mut import_path);

@@ -72,8 +72,7 @@ impl Services {
         }
 
         // The message is not traced in the other account, so disable its trace header.
-        let describe = |_| ClientInfo::default();
-        let mut import_path = ImportPath::new(system, sender, true, &describe);
+        let mut import_path = ImportPath::anonymous(system, sender);
         let crossing = import_path.cross(account, message.subject, Some(message.subject), false);
         let rewritten = crossing.headers(message.headers(), None);
         let block = rewritten.as_deref().unwrap_or_else(|| message.headers());

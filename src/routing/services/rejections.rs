@@ -8,11 +8,10 @@
 //! Invariant: the requester gets a single 503, with the subject that it used, and only if every
 //! recipient rejected the request. The requester's shard counts the rejections.
 
-use super::Services;
 use super::latency::Failure;
+use super::{Services, is_for_jetstream};
 use crate::interest::Scope;
 use crate::router::{OtherResponders, Router, Sender};
-use crate::services::is_for_jetstream;
 use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;

@@ -58,8 +58,8 @@ impl Services {
     ) {
         let account = forwarded.scope.account();
         let describe = describe_account(account, router);
-        let mut import_path =
-            ImportPath::new(account, forwarded.publisher, forwarded.echo, &describe);
+        let mut import_path = ImportPath::new(account, forwarded.publisher, &describe);
+        import_path.echo = forwarded.echo;
         import_path.is_from_other_server = forwarded.scope.audience().is_from_peer();
         import_path.shown_subject = shown_subject;
         import_path.journal = journal;
@@ -82,8 +82,7 @@ impl Services {
         router.charge(cost::IMPORT);
 
         let describe = describe_account(account, router);
-        let mut import_path = ImportPath::new(account, sender, true, &describe);
-        import_path.is_from_other_server = true;
+        let mut import_path = ImportPath::from_link(account, sender, &describe);
         import_path.journal = journal;
 
         self.handle_response(router, account, message, shared, &mut import_path);
@@ -102,8 +101,7 @@ impl Services {
         router.charge(cost::IMPORT);
 
         let describe = describe_account(account, router);
-        let mut import_path = ImportPath::new(account, sender, true, &describe);
-        import_path.is_from_other_server = true;
+        let mut import_path = ImportPath::from_link(account, sender, &describe);
         import_path.shown_subject = Some(shown_subject);
 
         self.handle_response(router, account, message, None, &mut import_path);
