@@ -13,7 +13,7 @@ const LOGGED_REASONS_MAX: usize = 4;
 /// A link that closes sooner than this counts as a failed dial.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Maximum length of a failure reason, which may have been written by another server.
-const ERROR_CHARS_MAX: usize = 400;
+const REASON_CHARS_MAX: usize = 400;
 
 /// The dial status of a leaf node remote or another cluster, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +63,12 @@ pub(super) struct Retries {
     logged_reasons: Vec<String>,
 }
 
+/// A failure reason as it is stored and shown: without control characters, and of limited length.
+pub(super) fn printable_reason(reason: &str) -> String {
+    let printable = reason.chars().filter(|ch| !ch.is_control());
+    printable.take(REASON_CHARS_MAX).collect()
+}
+
 impl Retries {
     pub(super) fn new(phase: Phase) -> Retries {
         Retries {
@@ -103,8 +109,7 @@ impl Retries {
 
     /// Records why there is no link, and prevents dialling for `wait`.
     pub(super) fn mark_rejected(&mut self, reason: &str, wait: Duration, now: MonoTime) {
-        let printable = reason.chars().filter(|ch| !ch.is_control());
-        self.last_error = Some(printable.take(ERROR_CHARS_MAX).collect());
+        self.last_error = Some(printable_reason(reason));
         self.dial_not_before = now.after(wait);
     }
 

@@ -3,6 +3,7 @@
 
 use super::{Membership, Rejection, Remote};
 use crate::links::dials::{DialFailure, Target};
+use crate::links::retries::printable_reason;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use trunkline_base::clock::MonoTime;
@@ -11,8 +12,6 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 /// Maximum number of departed servers to remember, and likewise of servers with this server's name.
 const HISTORY_MAX: usize = 64;
-/// Maximum length of a failure reason, which may have been written by another server.
-const REASON_CHARS_MAX: usize = 400;
 
 /// A server whose last link has closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,9 +179,8 @@ impl Membership {
         let departure =
             departures.rfind(|entry| target.is_for(&entry.id) || entry.address == address);
 
-        let printable = reason.chars().filter(|ch| !ch.is_control());
         RouteFailure {
-            reason: printable.take(REASON_CHARS_MAX).collect(),
+            reason: printable_reason(reason),
             is_rejected,
             is_duplicate_name: is_rejected
                 && self.history.name_clashes.keys().any(|id| target.is_for(id)),
