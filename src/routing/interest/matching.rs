@@ -147,7 +147,7 @@ impl Interest {
 
         // Cache a subject that may recur. For any other, prefer an answer that it shares with
         // similar subjects to building one.
-        let is_one_off = is_absent && self.is_one_off(subject.as_bytes());
+        let is_one_off = is_absent && self.sample_one_off(subject.as_bytes());
         if !is_one_off && let Some(cached) = self.resolve_and_cache(scope, subject, hash, miss) {
             match cached {
                 Ok(hint) => return Some(AnswerLocation::Cached(hint)),

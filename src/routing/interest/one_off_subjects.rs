@@ -38,10 +38,10 @@ const KEY_SUBJECT_PREFIXES: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
 const REPLY_SAMPLE_INTERVAL: u8 = 31;
 
 impl Interest {
-    /// Whether an uncached subject is so unlikely to recur that it is not offered to the cache. The
-    /// admission filter would cost each such subject a CPU cache miss.
+    /// Records a cache miss. Returns whether the subject is so unlikely to recur that it is not
+    /// offered to the cache. The admission filter would cost each such subject a CPU cache miss.
     #[inline]
-    pub(super) fn is_one_off(&mut self, subject: &[u8]) -> bool {
+    pub(super) fn sample_one_off(&mut self, subject: &[u8]) -> bool {
         if subject.starts_with(INBOX_PREFIX) && self.cache.is_selective() {
             self.scratch.reply_misses = (self.scratch.reply_misses + 1) % REPLY_SAMPLE_INTERVAL;
             return self.scratch.reply_misses != 0;
