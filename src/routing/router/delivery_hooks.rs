@@ -8,17 +8,22 @@ use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::Lanes;
 use trunkline_base::ids::{ShardId, Slot};
 
-/// Observes the deliveries of one message.
+/// Observes the deliveries of one message. The defaults are those of a message that is not traced.
 pub trait Watch {
     /// Whether the message is delivered. `false` for a trace-only message.
-    fn delivers(&self) -> bool;
+    #[inline(always)]
+    fn delivers(&self) -> bool {
+        true
+    }
 
     /// Attributes the following deliveries to this queue group. Empty for plain subscriptions.
-    fn enter_group(&mut self, name: &[u8]);
+    #[inline(always)]
+    fn enter_group(&mut self, _name: &[u8]) {}
 
     /// Reports the outcome of a delivery to a subscription. `miss` is `None` if it got the message,
     /// or would have got a trace-only one. For streams, see `on_stream_match`.
-    fn on_delivery(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<MissReason>);
+    #[inline(always)]
+    fn on_delivery(&mut self, _slot: Slot, _id: SubscriptionId, _miss: Option<MissReason>) {}
 
     /// Sends a copy to another shard. `picks` names the queue groups for which that shard chooses a
     /// member.
@@ -56,7 +61,8 @@ pub trait Watch {
     }
 
     /// Called after all deliveries. Looks up the details that the trace reports about them.
-    fn finish(&mut self, interest: &Interest, subject: &[u8]);
+    #[inline(always)]
+    fn finish(&mut self, _interest: &Interest, _subject: &[u8]) {}
 
     /// The subject that subscribers see. `None` if it is the one by which the message is routed.
     #[inline(always)]
@@ -88,17 +94,6 @@ pub struct Unwatched;
 
 impl Watch for Unwatched {
     #[inline(always)]
-    fn delivers(&self) -> bool {
-        true
-    }
-
-    #[inline(always)]
-    fn enter_group(&mut self, _: &[u8]) {}
-
-    #[inline(always)]
-    fn on_delivery(&mut self, _: Slot, _: SubscriptionId, _: Option<MissReason>) {}
-
-    #[inline(always)]
     fn send_to_shard<'p>(
         &mut self,
         lanes: &mut Lanes,
@@ -114,9 +109,6 @@ impl Watch for Unwatched {
             picks,
         );
     }
-
-    #[inline(always)]
-    fn finish(&mut self, _: &Interest, _: &[u8]) {}
 }
 
 /// For a message that is delivered with this subject. A stream routes a stored message to a
@@ -125,14 +117,6 @@ impl Watch for Unwatched {
 pub struct ShownSubject<'a>(pub &'a [u8]);
 
 impl Watch for ShownSubject<'_> {
-    fn delivers(&self) -> bool {
-        true
-    }
-
-    fn enter_group(&mut self, _: &[u8]) {}
-
-    fn on_delivery(&mut self, _: Slot, _: SubscriptionId, _: Option<MissReason>) {}
-
     fn send_to_shard<'p>(
         &mut self,
         lanes: &mut Lanes,
@@ -149,8 +133,6 @@ impl Watch for ShownSubject<'_> {
             picks,
         );
     }
-
-    fn finish(&mut self, _: &Interest, _: &[u8]) {}
 
     fn shown_subject(&self) -> Option<&[u8]> {
         Some(self.0)

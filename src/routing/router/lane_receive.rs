@@ -92,7 +92,8 @@ impl Router {
         let has_response_hop = |hops: &[Hop]| hops.contains(&Hop::Response);
 
         // With links, plain subscriptions and picks are served together, because a link must get
-        // them in one line.
+        // them in one line. This branch and the one below each count `dropped_interest_gone` and
+        // report orphans, so a change to those rules belongs in both.
         if answer.has_links() {
             let RouteCounts {
                 reached,

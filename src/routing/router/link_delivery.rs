@@ -177,7 +177,8 @@ impl Router {
         }
     }
 
-    /// Drops messages for queue groups that have no member left.
+    /// Drops messages for queue groups that have no member left. During a delivery, which borrows
+    /// the router's parts, [`Delivering::drop_for_group`] does the same for one group.
     pub(super) fn drop_for_groups(
         &mut self,
         envelope: &Envelope<'_>,
@@ -327,7 +328,8 @@ impl<W: Watch> Delivering<'_, W> {
         far.is_some()
     }
 
-    /// Drops messages for a queue group that has no member left.
+    /// Drops messages for a queue group that has no member left. It must count and report them as
+    /// [`Router::drop_for_groups`] does.
     #[cold]
     pub(super) fn drop_for_group(&mut self, envelope: &Envelope<'_>, name: &[u8]) {
         self.counters.dropped_group_gone += envelope.uniform.count as u64;
