@@ -21,13 +21,21 @@ use trunkline_log::{CopyStatus, Log, Sequence, Storage};
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     step_at: Option<MonoTime>,
-    pass: Option<ScrubPass>,
-    /// The streams up to this id have been visited in the current round.
-    last_visited: Option<StreamId>,
+    phase: Phase,
     /// When the next round that includes the unreplicated streams is due.
     full_round_at: Option<MonoTime>,
     /// Whether the current round includes them.
     is_full_round: bool,
+}
+
+/// The progress of a round, which visits the streams in the order of their ids.
+#[derive(Clone, Copy, Debug, Default)]
+enum Phase {
+    #[default]
+    BetweenRounds,
+    /// Looking for a stream that is due, among those after this one.
+    SearchingAfter(StreamId),
+    Reading(ScrubPass),
 }
 
 /// The scrub of one stream.
@@ -93,22 +101,25 @@ impl Scrub {
     #[cold]
     fn run_due(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
         let time = context.responder.time;
-        if self.last_visited.is_none() {
-            self.is_full_round = self.full_round_at.is_some_and(|at| at <= time.now);
-            if self.is_full_round {
-                self.full_round_at = Some(time.now.after(PASS_INTERVAL));
+        let now_secs = Duration::from_nanos(time.wall).as_secs();
+
+        // Find a stream to read, unless a pass is in progress.
+        match self.phase {
+            Phase::BetweenRounds => {
+                self.is_full_round = self.full_round_at.is_some_and(|at| at <= time.now);
+                if self.is_full_round {
+                    self.full_round_at = Some(time.now.after(PASS_INTERVAL));
+                }
+                self.phase = self.search(streams, None, now_secs);
             }
+            Phase::SearchingAfter(id) => self.phase = self.search(streams, Some(id), now_secs),
+            Phase::Reading(_) => {}
         }
 
-        let now_secs = Duration::from_nanos(time.wall).as_secs();
-        let pass = self
-            .pass
-            .take()
-            .or_else(|| self.next_pass(streams, now_secs));
-        self.step_at = match pass {
-            Some(pass) => Some(time.now.after(self.step(pass, streams, context))),
-            None if self.last_visited.is_some() => Some(time.now.after(STEP_INTERVAL)),
-            None => self.next_round_at(context, ROUND_INTERVAL),
+        self.step_at = match self.phase {
+            Phase::Reading(pass) => Some(time.now.after(self.step(pass, streams, context))),
+            Phase::SearchingAfter(_) => Some(time.now.after(STEP_INTERVAL)),
+            Phase::BetweenRounds => self.next_round_at(context, ROUND_INTERVAL),
         };
     }
 
@@ -121,20 +132,18 @@ impl Scrub {
         now_secs.abs_diff(log.scrubbed_at()) >= PASS_INTERVAL.as_secs()
     }
 
-    /// Searches the next few streams for one that is due. At the end of a round, resets
-    /// `last_visited`.
-    fn next_pass(&mut self, streams: &StreamTable, now_secs: u64) -> Option<ScrubPass> {
-        for (id, key) in streams
-            .by_id(self.last_visited.take())
-            .take(STREAMS_PER_STEP)
-        {
-            self.last_visited = Some(id);
+    /// Searches the next few streams after `after` for one that is due. Returns the next phase. The
+    /// round ends when a search has no stream left to examine.
+    fn search(&self, streams: &StreamTable, after: Option<StreamId>, now_secs: u64) -> Phase {
+        let mut last_examined = None;
+        for (id, key) in streams.by_id(after).take(STREAMS_PER_STEP) {
+            last_examined = Some(id);
             let log = streams[key].as_open().map(|open| open.stream.log());
             if let Some(log) = log
                 && is_scrubbed(log)
                 && self.is_due(log, now_secs)
             {
-                return Some(ScrubPass {
+                return Phase::Reading(ScrubPass {
                     stream: id,
                     next: 1,
                     end: log.next_sequence(),
@@ -142,7 +151,7 @@ impl Scrub {
                 });
             }
         }
-        None
+        last_examined.map_or(Phase::BetweenRounds, Phase::SearchingAfter)
     }
 
     /// Reads the next messages. Returns the delay until the next step.
@@ -152,6 +161,8 @@ impl Scrub {
         streams: &mut StreamTable,
         context: &mut HostContext,
     ) -> Duration {
+        // The pass ends here, unless it finds more to read.
+        self.phase = Phase::SearchingAfter(pass.stream);
         let Some(key) = streams.key_of(pass.stream) else {
             return STEP_INTERVAL;
         };
@@ -168,10 +179,10 @@ impl Scrub {
             && !log.is_replicated()
             && log.files().is_unreadable(pass.next);
         pass.next += u64::from(result == CopyStatus::Damaged || is_unreadable);
-        match result {
-            CopyStatus::Done if log.is_replicated() => log.set_scrubbed_at(pass.started_at),
-            CopyStatus::Done => {}
-            CopyStatus::More | CopyStatus::Reading | CopyStatus::Damaged => self.pass = Some(pass),
+        if result != CopyStatus::Done {
+            self.phase = Phase::Reading(pass);
+        } else if log.is_replicated() {
+            log.set_scrubbed_at(pass.started_at);
         }
 
         streams.view(key, context).touch();
