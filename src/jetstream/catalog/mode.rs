@@ -13,6 +13,7 @@ pub enum Mode {
     Cluster,
 }
 
+/// Must equal `cluster::TIER_MAX`.
 const REPLICAS_MAX: i64 = 5;
 
 impl Mode {

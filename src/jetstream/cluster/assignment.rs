@@ -7,6 +7,7 @@
 //!   no member on that server.
 
 use super::messages::{Base64Bytes, LeaderReport};
+use super::tier_of;
 use crate::catalog::Entry;
 use crate::config::{Storage, StreamConfig};
 use crate::json::{Time, is_default};
@@ -145,9 +146,7 @@ impl Assignment {
     }
 
     pub fn replicas(&self) -> usize {
-        usize::try_from(self.config.num_replicas)
-            .unwrap_or(1)
-            .clamp(1, 5)
+        tier_of(&self.config)
     }
 
     /// The group's name, in nats-server's format.

@@ -248,7 +248,7 @@ pub struct StreamUsage {
 
 /// Total bytes of a set of streams, counting one replica each. Indexed by replica count, then by
 /// storage type (memory, files).
-pub type BytesByTier = [[u64; 2]; 6];
+pub type BytesByTier = [[u64; 2]; super::TIER_MAX + 1];
 
 /// A message from a host to its server's coordinator.
 #[derive(Debug)]

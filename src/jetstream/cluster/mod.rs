@@ -31,11 +31,20 @@ pub use messages::{FromCoordinator, ToCoordinator};
 pub use subjects::PREFIX;
 
 use crate::api::{Call, Handler};
-use crate::config::Storage;
+use crate::config::{Storage, StreamConfig};
 use std::time::Duration;
 
 /// Interval between a server's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The highest tier, which is the largest replica count (`REPLICAS_MAX` in `catalog/mode.rs`).
+pub(crate) const TIER_MAX: usize = 5;
+
+/// A stream's *tier*: its number of replicas.
+#[inline]
+pub(crate) fn tier_of(config: &StreamConfig) -> usize {
+    usize::try_from(config.num_replicas).map_or(1, |replicas| replicas.clamp(1, TIER_MAX))
+}
 
 /// The index of a storage type in a `[memory, files]` pair.
 pub fn storage_index(storage: Storage) -> usize {

@@ -8,7 +8,7 @@
 use super::{ClusterContext, Replicas, StreamReplica};
 use crate::api::ApiCounts;
 use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
-use crate::cluster::storage_index;
+use crate::cluster::{TIER_MAX, storage_index, tier_of};
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::host::context::HostContext;
 use crate::host::slot::{CountedUsage, StreamSlot, UsageShare};
@@ -85,12 +85,6 @@ impl ClusterUsage {
     }
 }
 
-fn tier_of(config: &StreamConfig) -> usize {
-    usize::try_from(config.num_replicas)
-        .unwrap_or(1)
-        .clamp(1, 5)
-}
-
 impl ClusterContext {
     /// The bytes that the account's limits leave available for one replica of a stream.
     #[inline]
@@ -120,7 +114,7 @@ impl ClusterContext {
         if limits.is_tier {
             return max.saturating_sub(used(stream_tier));
         }
-        let per_tier = (1..=5).map(|tier| used(tier).saturating_mul(tier as u64));
+        let per_tier = (1..=TIER_MAX).map(|tier| used(tier).saturating_mul(tier as u64));
         max.saturating_sub(per_tier.fold(0, u64::saturating_add)) / stream_tier as u64
     }
 
