@@ -5,6 +5,7 @@
 //! the query arrived.
 
 use super::StreamReplica;
+use crate::api::StreamInfo;
 use crate::cluster::messages::ControlMessage;
 use crate::host::view::StreamView;
 use std::time::Duration;
@@ -36,17 +37,22 @@ impl StreamReplica {
         from: Peer,
         with_info: bool,
     ) {
-        let slot = &mut *view.slot;
+        if !with_info {
+            return self.send_query_response(view, query_id, from, None);
+        }
+
+        // Only the leader of a group needs a confirmation.
         let now = view.context.responder.time.now;
-        let is_serving = slot.is_serving;
-        let has_capacity = self.list_requests.len() < MAX_WAITING_QUERIES;
-        let log = slot.recovered_stream().map(|stream| stream.log_mut());
-        let Some(log) = log.filter(|log| with_info && is_serving && log.is_replicated()) else {
-            return self.send_query_response(view, query_id, from, with_info.then_some(is_serving));
+        let is_serving = view.slot.is_serving;
+        let log = view.slot.recovered_stream().map(|stream| stream.log_mut());
+        let Some(log) = log.filter(|log| is_serving && log.is_replicated()) else {
+            let info = self.list_info(view, is_serving);
+            return self.send_query_response(view, query_id, from, info);
         };
-        if !has_capacity {
+        if self.list_requests.len() >= MAX_WAITING_QUERIES {
             // Too many queries are waiting, so respond without naming a leader.
-            return self.send_query_response(view, query_id, from, Some(false));
+            let info = self.list_info(view, false);
+            return self.send_query_response(view, query_id, from, info);
         }
 
         log.confirm_leadership();
@@ -79,21 +85,20 @@ impl StreamReplica {
                 }
             }
 
-            self.send_query_response(view, query.query_id, query.from, Some(is_confirmed));
+            let info = self.list_info(view, is_confirmed);
+            self.send_query_response(view, query.query_id, query.from, info);
             self.list_requests.pop_front();
         }
     }
 
-    /// Sends the response to a query. `include_leader` is `None` if only the stream's usage was
-    /// requested.
+    /// Responds with the stream's usage, and with `info` if there is one.
     fn send_query_response(
         &self,
         view: &mut StreamView<'_>,
         query_id: u64,
         from: Peer,
-        include_leader: Option<bool>,
+        info: Option<StreamInfo>,
     ) {
-        let info = include_leader.and_then(|include_leader| self.list_info(view, include_leader));
         let info = info.and_then(|info| serde_json::to_value(info.for_client()).ok());
         let response = ControlMessage::Surveyed(query_id, self.usage(view.slot), info);
         view.context.send_control(from, &response);

@@ -32,7 +32,7 @@ pub(super) struct SharedPulls {
     heartbeat_clients: BTreeMap<Box<[u8]>, MonoTime>,
     /// The number of pull requests that were waiting at the last check.
     waiting_count: usize,
-    /// A hash of the last list and its receivers. 0 while the followers have an empty list.
+    /// A hash of the last list and its receivers, or [`EMPTY_LIST`] or [`INHERITED_LIST`].
     sent_hash: u64,
     check_at: Option<MonoTime>,
     /// The earliest time of the next check, which limits the share of CPU time that checks use.
@@ -51,6 +51,10 @@ struct ClientSearch {
     attempts_left: u8,
 }
 
+/// The value of `sent_hash` while the followers have an empty list, which is its default.
+const EMPTY_LIST: u64 = 0;
+/// The value of `sent_hash` while the followers may have the list of a previous leader.
+const INHERITED_LIST: u64 = 1;
 /// Delay after a pull request before the leader checks whether it is still waiting.
 const NEW_PULL_DELAY: Duration = Duration::from_millis(20);
 /// Delay after other work before the leader checks whether pull requests have ended.
@@ -99,9 +103,8 @@ impl SharedPulls {
         });
         self.inherited = unreachable;
 
-        // The other followers still have the inherited list. A nonzero hash makes the next check
-        // replace it.
-        self.sent_hash = self.sent_hash.max(1);
+        // The other followers still have the inherited list, so the next check must replace it.
+        self.sent_hash = self.sent_hash.max(INHERITED_LIST);
         self.schedule_check(now);
     }
 }
@@ -144,7 +147,8 @@ impl StreamReplica {
     /// clients.
     pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
         let is_leader = self.group().is_some_and(|group| group.is_leader());
-        if self.pulls.take().is_some_and(|pulls| pulls.sent_hash != 0) && is_leader {
+        let pulls = self.pulls.take();
+        if is_leader && pulls.is_some_and(|pulls| pulls.sent_hash != EMPTY_LIST) {
             self.send_pulls(view, "");
         }
     }
@@ -175,7 +179,7 @@ impl StreamReplica {
 
         if pulls.check_at.take_if(|at| *at <= now).is_some() {
             self.list_pulls(&mut pulls, view, clients);
-        } else if pulls.sent_hash != 0 {
+        } else if pulls.sent_hash != EMPTY_LIST {
             pulls.schedule_check(now.after(ENDED_PULL_DELAY));
         }
 
@@ -233,9 +237,9 @@ impl StreamReplica {
             .voters()
             .filter(|voter| group.progress(voter.id, now).is_replicating)
             .filter_map(|voter| Some(servers.get(&voter.peer)?.boot));
-        // Setting bit 1 keeps the hash distinct from 0 (an empty list) and 1 (an inherited list).
+        // Setting bit 1 keeps the hash distinct from `EMPTY_LIST` and `INHERITED_LIST`.
         let hash = if list.is_empty() {
-            0
+            EMPTY_LIST
         } else {
             boot_ids.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2
         };

@@ -34,8 +34,7 @@ use trunkline_log::Position;
 /// A frontend's forwarded requests that have no response yet.
 #[derive(Debug, Default)]
 pub(super) struct Tickets {
-    /// The maps are keyed by ticket. Index 0 has the requests that went directly to a stream's
-    /// leader, index 1 has all others, and [`OVERDUE`] has the slow requests of both kinds.
+    /// Indexed by [`DIRECT`], [`INDIRECT`] and [`OVERDUE`]. The maps are keyed by ticket.
     open: [BTreeMap<u64, OpenTicket>; 3],
     /// The start of the subjects on which this frontend receives responses.
     pub(super) relay_prefix: String,
@@ -66,7 +65,11 @@ struct Receipt {
     check_at: MonoTime,
 }
 
-/// The index in [`Tickets::open`] of the requests that have timed out while their servers were up.
+/// The requests that went directly to a stream's leader.
+const DIRECT: usize = 0;
+/// The requests that went to the coordinator.
+const INDIRECT: usize = 1;
+/// The requests of both kinds that have timed out while their servers were up.
 const OVERDUE: usize = 2;
 /// How long the response to such a request is still relayed. Purging a large stream is slow.
 const OVERDUE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -161,7 +164,7 @@ impl Tickets {
         };
         self.last_ticket = ticket;
         self.bytes += open.bytes();
-        self.open[usize::from(!is_direct)].insert(ticket, open);
+        self.open[if is_direct { DIRECT } else { INDIRECT }].insert(ticket, open);
 
         request.ticket = ticket;
         request.relay_prefix.clone_from(&self.relay_prefix);
@@ -227,13 +230,13 @@ impl Tickets {
 
         let lost_at = self
             .server_lost_at
-            .filter(|at| index == 0 && open.created_at <= *at);
+            .filter(|at| index == DIRECT && open.created_at <= *at);
         let loss_deadline = lost_at.map_or(MonoTime::NEVER, |at| at.after(RECEIPT_TIMEOUT));
         Some(loss_deadline.min(open.created_at.after(TICKET_TIMEOUT)))
     }
 
     pub(super) fn next_deadline(&self) -> MonoTime {
-        let deadlines = (0..=OVERDUE).filter_map(|index| self.oldest_deadline(index));
+        let deadlines = (0..self.open.len()).filter_map(|index| self.oldest_deadline(index));
         deadlines
             .min()
             .map_or(MonoTime::NEVER, |at| at.after(TIMER_SLACK))
@@ -245,7 +248,7 @@ impl Tickets {
         for _ in 0..ITEMS_PER_SLICE {
             let is_expired =
                 |index: &usize| self.oldest_deadline(*index).is_some_and(|at| at <= now);
-            let Some(index) = (0..=OVERDUE).find(is_expired) else {
+            let Some(index) = (0..self.open.len()).find(is_expired) else {
                 return;
             };
             let (ticket, open) = self.open[index].pop_first().expect("it has a deadline");
