@@ -1,7 +1,6 @@
 //! Publishes advisories about a stream's consumers, atomic batches, transfers (backups and
 //! restores) and lost messages. *Control path, except for acks that trigger advisories.*
 
-use super::slot::{ClosedReason, SlotState};
 use super::view::StreamView;
 use crate::advisory::{self, Advisory, ClusterEvent, Loss};
 use crate::consumer::{Event, Interest};
@@ -44,17 +43,14 @@ impl StreamView<'_> {
 
     /// Publishes the deletion of each consumer, for a stream that is about to be deleted.
     pub(super) fn publish_consumer_deletions(&mut self, clients: &mut dyn Interest) {
-        let names: Vec<String> = match &self.slot.state {
-            SlotState::Open(open) | SlotState::Recovering(open) => {
+        let names: Vec<String> = match (self.slot.as_open(), self.slot.unloaded()) {
+            (Some(open), _) => {
                 let consumers = open.stream.consumers().iter();
                 let listed = consumers.filter(|consumer| !consumer.config().direct);
                 listed.map(|consumer| consumer.name().to_owned()).collect()
             }
-            SlotState::Unloaded(closed) | SlotState::Loading(closed, _) => match &closed.reason {
-                ClosedReason::Unloaded(unloaded) => unloaded.consumer_names(),
-                _ => Vec::new(),
-            },
-            _ => Vec::new(),
+            (None, Some(unloaded)) => unloaded.consumer_names(),
+            (None, None) => Vec::new(),
         };
 
         for name in &names {

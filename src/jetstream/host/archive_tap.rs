@@ -137,12 +137,7 @@ impl StreamSlot {
             Some(open) => open.stream.tap_state(),
             None if self.is_arriving() => TapState::Changed(0),
             None if self.failure().is_some() => TapState::Offline,
-            None if self
-                .unloaded()
-                .is_some_and(|unloaded| !unloaded.loads_at_startup()) =>
-            {
-                TapState::Unloaded
-            }
+            None if self.current_checkpoint().is_some() => TapState::Unloaded,
             None => TapState::Detached,
         })
     }

@@ -35,9 +35,9 @@ const REQUEST_OVERHEAD_BYTES: usize = 1000;
 
 /// The prefix of a ticket. It is followed by the ticket's number and the reply subject. Subjects
 /// cannot contain spaces, and this prefix does, so no client can forge a ticket.
-pub(super) const TICKET_PREFIX: &[u8] = b"audit ";
+const TICKET_PREFIX: &[u8] = b"audit ";
 /// Number of digits in a ticket's number.
-pub(super) const TICKET_DIGITS: usize = 20;
+const TICKET_DIGITS: usize = 20;
 
 impl AuditedRequest {
     fn bytes(&self) -> usize {
@@ -85,11 +85,16 @@ pub(super) fn is_ticket(subject: &[u8]) -> bool {
     subject.starts_with(TICKET_PREFIX) && subject.len() >= TICKET_PREFIX.len() + TICKET_DIGITS
 }
 
+/// Splits a ticket into the digits of its number and its reply subject.
+pub(super) fn split_ticket(ticket: &[u8]) -> (&[u8], &[u8]) {
+    ticket[TICKET_PREFIX.len()..].split_at(TICKET_DIGITS)
+}
+
 /// Extracts the client's reply subject from a ticket, or from the subject of a relayed response.
 /// Returns any other subject unchanged.
 pub(super) fn strip_ticket(subject: &[u8]) -> &[u8] {
     let reply = if is_ticket(subject) {
-        &subject[TICKET_PREFIX.len() + TICKET_DIGITS..]
+        split_ticket(subject).1
     } else {
         subject
     };

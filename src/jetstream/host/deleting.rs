@@ -27,7 +27,7 @@ impl StreamView<'_> {
     /// Deletes the stream, whatever its state. Its subjects are released immediately.
     pub(super) fn delete(&mut self, mut deletion_reply: DeletionReply) {
         assert!(!self.slot.is_leaving, "a deleted stream is about to move");
-        self.stop_background(false);
+        self.stop_background();
 
         // The client of a restore in progress gets an error.
         if let Some(open) = self.slot.as_open()
@@ -60,10 +60,8 @@ impl StreamView<'_> {
             }
             SlotState::Open(mut open) | SlotState::Recovering(mut open) => {
                 self.context.usage.remove(self.key, &open);
-                open.stream.abort_requests(|response| {
-                    let responder = &mut self.context.responder;
-                    responder.respond(response.subject, response.headers, response.payload);
-                });
+                open.stream
+                    .abort_requests(|response| self.context.responder.respond_with(response));
                 let (log, consumers, responses, waiting_pulls) = open.stream.into_parts();
                 self.context.deletions.consumers.push(consumers);
                 let status = Status::ConsumerDeleted.to_string();
@@ -172,8 +170,7 @@ impl HostContext {
     fn finish_deleting(&mut self, mut deleting: Deleting) {
         for responses in &mut deleting.responses {
             while let Some(response) = responses.pop(deleting.log.end()) {
-                self.responder
-                    .respond(response.subject, response.headers, response.payload);
+                self.responder.respond_with(response);
             }
         }
 

@@ -54,11 +54,11 @@ impl Deleting {
         let durable = self.log.durable();
         for responses in &mut self.responses {
             while let Some(response) = responses.pop(durable) {
-                responder.respond(response.subject, response.headers, response.payload);
+                responder.respond_with(response);
             }
             responses.expire_waits(durable, |response, is_report| {
                 if is_report {
-                    responder.respond(response.subject, response.headers, response.payload)
+                    responder.respond_with(response)
                 } else {
                     let payload = replace_with_error(response.payload, &error);
                     responder.respond(response.subject, b"", &payload);

@@ -3,7 +3,7 @@
 //! *effect* is an action that this work asks for, such as subscribing or sending a message. *Hot
 //! path* of such streams.
 
-use super::interests::{SubscriptionRole, api_patterns};
+use super::interests::{SubscriptionRole, direct_get_patterns};
 use super::view::StreamView;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
@@ -96,9 +96,17 @@ impl StreamView<'_> {
         }
     }
 
-    /// Stops the stream's feeds, transfers and service. `is_deleted` means that a user has deleted
-    /// the stream.
-    pub(super) fn stop_background(&mut self, is_deleted: bool) {
+    /// Stops the stream's feeds, transfers and service.
+    pub(super) fn stop_background(&mut self) {
+        self.stop_background_work(false);
+    }
+
+    /// Like `stop_background`, for a stream that a user has deleted.
+    pub(super) fn stop_background_for_deletion(&mut self) {
+        self.stop_background_work(true);
+    }
+
+    fn stop_background_work(&mut self, is_deleted: bool) {
         if let Some(open) = self.slot.as_open_mut() {
             open.stream.feeds().stop_feeds(is_deleted);
             open.stream.transfers().stop_transfers();
@@ -158,14 +166,13 @@ impl StreamView<'_> {
 
         let mut patterns = Vec::new();
         if let Some(name) = origin {
-            let get = format!("DIRECT.GET.{name}");
-            let domain = &self.context.responder.server.domain;
-            patterns = api_patterns(domain, &[&get, &format!("{get}.>")]);
+            patterns = direct_get_patterns(&self.context.responder.server.domain, &name);
         }
         self.subscribe(SubscriptionRole::OriginGets, &patterns);
     }
 
-    fn log_line(&self, text: &str) -> String {
+    /// A line for the log, in which `text` follows the names of the stream and its account.
+    pub(super) fn log_line(&self, text: &str) -> String {
         let account = &self.context.responder.account;
         format!(
             "JetStream stream {:?} of account {account:?} {text}",

@@ -10,7 +10,6 @@
 //! Invariant: an offline stream is never mistaken for a missing or an empty one.
 
 use super::interests::SubscriptionRole;
-use super::messages::{OpenStatus, ToFrontend};
 use super::open_failure::{MIN_BACKOFF, OpenFailure, SMALL_STREAM_BYTES};
 use super::responder::Responder;
 use super::slot::{ClosedReason, ClosedStream, SlotState};
@@ -75,13 +74,8 @@ impl StreamView<'_> {
         let slot = &*self.slot;
         let (closed, failure) =
             (slot.closed().zip(slot.failure())).expect("the stream is in the failed state");
-        self.context
-            .send_to_frontend(ToFrontend::Status(Box::new(OpenStatus {
-                id: slot.id,
-                name: slot.name.clone(),
-                entry: misnamed_entry.unwrap_or_else(|| closed.entry.clone()),
-                outage: Some(failure.outage.text()),
-            })));
+        let entry = misnamed_entry.unwrap_or_else(|| closed.entry.clone());
+        self.report_status(entry, Some(failure.outage));
     }
 
     pub(super) fn report_failure(&mut self) {
@@ -111,13 +105,8 @@ impl StreamView<'_> {
     pub(super) fn reject_offline_message(&mut self, message: &Publication<'_>) {
         let slot = &*self.slot;
         if let Some((closed, failure)) = slot.closed().zip(slot.failure()) {
-            let config = &closed.entry.config;
-            reject_message(
-                &mut self.context.responder,
-                config,
-                message,
-                failure.error(),
-            );
+            let responder = &mut self.context.responder;
+            reject_message(responder, &closed.entry.config, message, failure.error());
         }
     }
 }

@@ -19,7 +19,7 @@ impl StreamView<'_> {
     /// leader records these.
     pub(super) fn record_change(&mut self, request: &ForwardedRequest, updated_fields: Changes) {
         let responder = &self.context.responder;
-        let subject = responder.without_domain(request.message.as_publication().subject.as_bytes());
+        let subject = request.plain_subject(responder);
         let action = match parse_call(&subject).kind {
             Kind::StreamUpdate => Action::StreamUpdated,
             Kind::Restore => Action::StreamRestored,

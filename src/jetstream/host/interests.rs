@@ -36,6 +36,7 @@ impl InterestKind {
 /// The purpose of a stream's subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SubscriptionRole {
+    /// Must be declared first, because `Interests::stream_subscriptions` starts its range here.
     Messages,
     Pulls,
     DirectGets,
@@ -84,8 +85,13 @@ impl SubscriptionRole {
     /// Whether only a host in a cluster has such a subscription.
     #[inline]
     pub(super) fn is_cluster_only(self) -> bool {
-        // Relies on the cluster-only variants being declared last.
-        self >= SubscriptionRole::Frames
+        match self {
+            Self::Frames | Self::Requests | Self::LeaderMarkers => true,
+            Self::Frontend | Self::Orphans => true,
+            Self::Messages | Self::Pulls | Self::Requested(_) => false,
+            Self::DirectGets | Self::OriginGets => false,
+            Self::Acks | Self::FlowControl | Self::AcksV2 | Self::FlowControlV2 => false,
+        }
     }
 }
 
@@ -114,6 +120,12 @@ pub(super) fn api_patterns(domain: &str, suffixes: &[&str]) -> Vec<String> {
         );
     }
     patterns
+}
+
+/// The patterns for the direct gets of the stream `name`.
+pub(super) fn direct_get_patterns(domain: &str, name: &str) -> Vec<String> {
+    let get = format!("DIRECT.GET.{name}");
+    api_patterns(domain, &[&get, &format!("{get}.>")])
 }
 
 impl<T: Copy + Ord> Interests<T> {
@@ -196,11 +208,12 @@ impl Interests<(u32, SubscriptionRole)> {
         &self,
         key: u32,
     ) -> impl Iterator<Item = (InterestId, SubscriptionRole, &str)> {
-        let tail = self
-            .ids
-            .range(((key, SubscriptionRole::Messages), Box::default())..);
-        let entries = tail.take_while(move |(((other, _), _), _)| *other == key);
-        entries.map(|(((_, role), pattern), id)| (*id, *role, &**pattern))
+        // The roles are ordered as declared, so this is the stream's lowest possible entry.
+        let first = ((key, SubscriptionRole::Messages), Box::default());
+        self.ids
+            .range(first..)
+            .take_while(move |(((other, _), _), _)| *other == key)
+            .map(|(((_, role), pattern), id)| (*id, *role, &**pattern))
     }
 }
 

@@ -60,11 +60,7 @@ impl StreamView<'_> {
     #[cold]
     pub(super) fn record_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
         let context = &mut *self.context;
-        let capacity = &context.responder.server.capacity;
-        let local_free = match storage {
-            Storage::Memory => capacity.memory.free(),
-            Storage::File => capacity.storage.free(),
-        };
+        let local_free = context.responder.server.capacity.pool(storage).free();
 
         let is_store_limit = shortage == Shortage::Server && context.usage.index.allowance() > 0;
         let tighter_claim = self.slot.as_open().and_then(|open| {
@@ -93,12 +89,7 @@ impl StreamView<'_> {
     /// Records `count` rejections by a stream whose backlog is full.
     #[cold]
     pub(super) fn record_backlog_rejections(&mut self, count: u64) {
-        let stream = &self.slot.name;
-        let account = &self.context.responder.account;
-        let line = format!(
-            "JetStream stream {stream:?} of account {account:?} is rejecting messages: its backlog \
-             is full"
-        );
+        let line = self.log_line("is rejecting messages: its backlog is full");
         self.context.rejections.record(Limit::Backlog, count, line);
     }
 }

@@ -193,14 +193,20 @@ impl StreamView<'_> {
         if let SlotState::Open(open) = &slot.state
             && !std::mem::replace(&mut slot.is_reported_open, true)
         {
-            self.context
-                .send_to_frontend(ToFrontend::Status(Box::new(OpenStatus {
-                    id: slot.id,
-                    name: slot.name.clone(),
-                    entry: entry_of(&open.stream),
-                    outage: None,
-                })));
+            let entry = entry_of(&open.stream);
+            self.report_status(entry, None);
         }
+    }
+
+    /// Notifies the frontend that the stream is open or, with an `outage`, offline.
+    pub(super) fn report_status(&mut self, entry: Entry, outage: Option<Outage>) {
+        let status = Box::new(OpenStatus {
+            id: self.slot.id,
+            name: self.slot.name.clone(),
+            entry,
+            outage: outage.map(Outage::text),
+        });
+        self.context.send_to_frontend(ToFrontend::Status(status));
     }
 }
 

@@ -7,6 +7,7 @@
 use super::backlog::QueuedMessage;
 use super::open_stream::OpenStream;
 use super::replica::{IncomingReplica, ReplicaInTransit};
+use super::responder::Responder;
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Usage};
@@ -16,6 +17,7 @@ use crate::config::StreamConfig;
 use crate::history::Actor;
 use crate::ids::StreamId;
 use crate::stream::Publication;
+use std::borrow::Cow;
 use std::sync::Arc;
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -189,5 +191,15 @@ impl ForwardedRequest {
             audit_client,
             actor: None,
         }
+    }
+
+    /// The request's subject, without the server's domain.
+    pub(super) fn plain_subject(&self, responder: &Responder) -> Cow<'_, [u8]> {
+        responder.without_domain(self.message.as_publication().subject.as_bytes())
+    }
+
+    /// Starts the request's audit, if it has one. Returns the destination for its response.
+    pub(super) fn start_response(&self, responder: &mut Responder) -> Cow<'_, [u8]> {
+        responder.response_subject(&self.message.as_publication(), self.audit_client.as_deref())
     }
 }

@@ -30,6 +30,7 @@ pub(super) struct Rejections {
 }
 
 impl Limit {
+    /// The limits in the order of their declaration, because counts are indexed by discriminant.
     pub const ALL: [Limit; 7] = [
         Limit::AccountMemory,
         Limit::AccountFiles,

@@ -22,8 +22,8 @@ use crate::catalog::{Entry, success_response};
 use crate::config::{Storage, StreamConfig, estimate_memory};
 use crate::consumer::Interest;
 use crate::errors::{
-    ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
-    STREAM_TOO_MANY_REQUESTS,
+    ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON, STREAM_CREATE, STREAM_NAME_IN_USE,
+    STREAM_NOT_FOUND, STREAM_TOO_MANY_REQUESTS,
 };
 use crate::history::{Actor, Changes, changed_fields};
 use crate::ids::StreamId;
@@ -101,8 +101,7 @@ impl StreamHost {
 
         self.context.reject_forwarded(&request, error);
         if reason == ForwardReason::Load {
-            let subject = request.message.as_publication().subject;
-            let subject = self.context.responder.without_domain(subject.as_bytes());
+            let subject = request.plain_subject(&self.context.responder);
             let name = parse_call(&subject).stream.to_owned();
             self.context
                 .send_to_frontend(ToFrontend::Rejected(id, name));
@@ -184,10 +183,9 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let deletion_reply = request.map_or_else(DeletionReply::default, |request| {
-            let message = request.message.as_publication();
             let responder = &mut self.context.responder;
-            let subject = responder.without_domain(message.subject.as_bytes());
-            let reply = responder.response_subject(&message, request.audit_client.as_deref());
+            let subject = request.plain_subject(responder);
+            let reply = request.start_response(responder);
             DeletionReply {
                 subject: reply.into(),
                 payload: success_response(&parse_call(&subject)),
@@ -203,7 +201,7 @@ impl StreamHost {
             return self.context.responder.respond(&subject, b"", &payload);
         };
 
-        self.view(key).stop_background(true);
+        self.view(key).stop_background_for_deletion();
         self.moves.cancel(&mut self.streams, &mut self.context, key);
         self.context.record_deletion(&self.streams[key]);
         self.view(key)
@@ -282,10 +280,7 @@ impl StreamView<'_> {
         };
 
         let slot = &mut *self.slot;
-        let Some(open) = slot
-            .as_open_mut()
-            .filter(|open| !open.stream.is_restoring())
-        else {
+        let Some(open) = slot.as_available_mut() else {
             return if call.is_served_by_asset() {
                 responder.respond_to_call(Some(&call), request.reply, OFFLINE_STATUS, b"")
             } else {
@@ -326,10 +321,7 @@ impl StreamView<'_> {
     /// for its backup instead.
     pub(super) fn respond_with_info(&mut self, request: &ForwardedRequest, is_change: bool) {
         let slot = &mut *self.slot;
-        let Some(open) = slot
-            .as_open_mut()
-            .filter(|open| !open.stream.is_restoring())
-        else {
+        let Some(open) = slot.as_available_mut() else {
             let error = if slot.as_open().is_some() {
                 STREAM_NAME_IN_USE
             } else {
@@ -338,10 +330,9 @@ impl StreamView<'_> {
             return self.context.reject_forwarded(request, error);
         };
 
-        let message = request.message.as_publication();
         let responder = &mut self.context.responder;
-        let subject = responder.without_domain(message.subject.as_bytes());
-        let reply = responder.response_subject(&message, request.audit_client.as_deref());
+        let subject = request.plain_subject(responder);
+        let reply = request.start_response(responder);
         let call = parse_call(&subject);
         if call.kind == Kind::Restore {
             open.stream.begin_restore(&reply, responder.time);
@@ -356,11 +347,9 @@ impl StreamView<'_> {
 
 impl HostContext {
     fn reject_forwarded(&mut self, request: &ForwardedRequest, error: ApiError) {
-        let message = request.message.as_publication();
-        let responder = &mut self.responder;
-        let subject = responder.without_domain(message.subject.as_bytes());
-        let reply = responder.response_subject(&message, request.audit_client.as_deref());
-        responder.reject(&parse_call(&subject), &reply, error);
+        let subject = request.plain_subject(&self.responder);
+        let reply = request.start_response(&mut self.responder);
+        self.responder.reject(&parse_call(&subject), &reply, error);
     }
 }
 
@@ -417,6 +406,13 @@ impl StreamTable {
     }
 }
 
+/// The error for a request that exceeds [`REQUEST_BYTES_MAX`].
+pub(super) fn oversized_request_error() -> ApiError {
+    let text = format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
+    INVALID_JSON.with(text)
+}
+
+/// Parses the plain subject of a [`ForwardedRequest`].
 pub(super) fn parse_call(subject: &[u8]) -> Call<'_> {
     Call::parse(subject).expect("the frontend only forwards requests whose subject it has parsed")
 }

@@ -2,7 +2,7 @@
 //! advisories. Each account's frontend (which takes API requests) and each of its hosts (which run
 //! streams) has one `Responder`. *Control path.*
 
-use super::audit::{self, AuditedRequest, PendingAudits, TICKET_DIGITS, TICKET_PREFIX};
+use super::audit::{self, AuditedRequest, PendingAudits};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
 use crate::api::{ApiCounts, Call, Kind, Server, may_add_history};
 use crate::consumer::{Interest, Moment, Status};
@@ -104,6 +104,11 @@ impl Responder {
         self.respond_to_call(None, reply, headers, payload);
     }
 
+    /// Like `respond`, for a response that a stream has prepared.
+    pub(super) fn respond_with(&mut self, response: Response<'_>) {
+        self.respond(response.subject, response.headers, response.payload);
+    }
+
     /// Like `respond`, for a parsed request. If the response is an error, it is counted for the
     /// request's stream.
     pub(super) fn respond_to_call(
@@ -174,13 +179,7 @@ impl Responder {
 
     pub(super) fn send_advisory(&mut self, advisory: &Advisory<'_>) {
         let id = self.name_generator.next_name();
-        let origin = Origin {
-            id: &id,
-            time: Time::since_epoch(self.time.wall),
-            domain: &self.server.domain,
-            account: &self.account,
-        };
-        let payload = advisory.payload(&origin, self.server.max_payload);
+        let payload = advisory.payload(&self.origin(&id), self.server.max_payload);
         self.send(advisory.subject().as_bytes(), b"", &payload);
     }
 
@@ -191,13 +190,19 @@ impl Responder {
         event: &ClusterEvent<'_>,
         is_for_system: bool,
     ) -> Vec<u8> {
-        let origin = Origin {
-            id: &self.name_generator.next_name(),
+        let id = self.name_generator.next_name();
+        let account = if is_for_system { &*self.account } else { "" };
+        event.payload(&self.origin(&id), "", account)
+    }
+
+    /// The fields that all advisories have.
+    fn origin<'a>(&'a self, id: &'a str) -> Origin<'a> {
+        Origin {
+            id,
             time: Time::since_epoch(self.time.wall),
             domain: &self.server.domain,
             account: &self.account,
-        };
-        event.payload(&origin, "", if is_for_system { &self.account } else { "" })
+        }
     }
 
     /// Raises an alert about a stream for the operator.
@@ -289,7 +294,7 @@ impl Responder {
 
     /// Sends a response to the requesting client, and publishes its audit advisory.
     pub(super) fn finish_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
-        let (digits, reply) = ticket[TICKET_PREFIX.len()..].split_at(TICKET_DIGITS);
+        let (digits, reply) = audit::split_ticket(ticket);
         self.send(reply, headers, payload);
         let Some(audited) = self.audits.take(digits) else {
             return;

@@ -178,6 +178,13 @@ impl StreamSlot {
         }
     }
 
+    /// Like `as_open_mut`, but `None` for a stream that is still being restored from a backup.
+    #[inline]
+    pub(super) fn as_available_mut(&mut self) -> Option<&mut OpenStream> {
+        self.as_open_mut()
+            .filter(|open| !open.stream.is_restoring())
+    }
+
     pub(super) fn closed(&self) -> Option<&ClosedStream> {
         match &self.state {
             SlotState::Unloaded(closed)
@@ -202,6 +209,13 @@ impl StreamSlot {
             ClosedReason::Unloaded(unloaded) => Some(unloaded),
             ClosedReason::Failed(_) | ClosedReason::RolledBack => None,
         }
+    }
+
+    /// Like `unloaded`, but `None` for a stream that loads at startup, whose checkpoint may be
+    /// stale.
+    pub(super) fn current_checkpoint(&self) -> Option<&Unloaded> {
+        self.unloaded()
+            .filter(|unloaded| !unloaded.loads_at_startup())
     }
 
     /// Why the stream is offline, if it is.

@@ -212,16 +212,12 @@ impl StreamHost {
 impl StreamSlot {
     /// Returns `None` in the same cases as [`StreamSlot::info`].
     fn summary(&self) -> Option<StreamSummary<'_>> {
-        let (messages, bytes) = match (self.as_open(), self.unloaded()) {
-            (Some(open), _) => {
-                let state = open.stream.log().state();
-                (state.messages, state.bytes)
-            }
-            (None, Some(unloaded)) if !unloaded.loads_at_startup() => {
-                let state = unloaded.state();
-                (state.messages, state.bytes)
-            }
-            (None, _) => return None,
+        let (messages, bytes) = if let Some(open) = self.as_open() {
+            let state = open.stream.log().state();
+            (state.messages, state.bytes)
+        } else {
+            let state = self.current_checkpoint()?.state();
+            (state.messages, state.bytes)
         };
 
         let config = self.config()?;
@@ -250,9 +246,7 @@ impl StreamSlot {
             });
         }
 
-        let unloaded = self
-            .unloaded()
-            .filter(|unloaded| !unloaded.loads_at_startup())?;
+        let unloaded = self.current_checkpoint()?;
         let state = unloaded.state();
         let Entry { config, created } = self.closed()?.entry.clone();
         Some(StreamInfo {

@@ -519,7 +519,7 @@ impl StreamHost {
         self.moves
             .run(&mut self.streams, &mut self.context, MonoTime::NEVER);
         for key in self.streams.keys_by_name() {
-            self.view(key).stop_background(false);
+            self.view(key).stop_background();
             let open = self.streams[key].as_open_mut();
             if let Some(open) = open.filter(|open| !open.stream.consumers().is_empty()) {
                 open.stream.dispatcher().shut_down();

@@ -2,7 +2,7 @@
 //!
 //! On a standalone server, a stream always serves. In a cluster, its replica decides when it does.
 
-use super::interests::{InterestKind, SubscriptionRole, api_patterns};
+use super::interests::{InterestKind, SubscriptionRole, api_patterns, direct_get_patterns};
 use super::view::StreamView;
 use trunkline_base::subject::inquiries;
 use trunkline_base::subject::leaders::marker_for;
@@ -109,8 +109,7 @@ impl StreamView<'_> {
             );
         }
 
-        let get = format!("DIRECT.GET.{name}");
-        let gets = api_patterns(&server.domain, &[&get, &format!("{get}.>")]);
+        let gets = direct_get_patterns(&server.domain, name);
         let patterns = if serves_direct_gets { &gets[..] } else { &[] };
         interests.set_with_kind(
             direct_get_kind,

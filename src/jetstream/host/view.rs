@@ -151,7 +151,7 @@ impl StreamView<'_> {
     }
 
     pub(super) fn stop(&mut self) {
-        self.stop_background(false);
+        self.stop_background();
         if let Some(open) = self.slot.as_open_mut() {
             open.stream.dispatcher().stop();
             open.stream.log_mut().maintenance().retry_removals();

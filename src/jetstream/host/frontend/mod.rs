@@ -20,14 +20,14 @@ use super::Location;
 use super::backlog::{BACKLOG_BYTES_MAX, Backlog};
 use super::failed::OFFLINE_STATUS;
 use super::interests::{Interests, api_patterns};
-use super::requests::REQUEST_BYTES_MAX;
+use super::requests::{REQUEST_BYTES_MAX, oversized_request_error, parse_call};
 use super::responder::Responder;
 use crate::api::{Call, Handler, Kind, Server};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{CatalogTable, Placement, StreamLocation};
 use crate::config::{AccountLimits, StreamConfig};
 use crate::consumer::Interest;
-use crate::errors::{ApiError, INVALID_JSON, STREAM_OFFLINE, STREAM_TOO_MANY_REQUESTS};
+use crate::errors::{ApiError, STREAM_OFFLINE, STREAM_TOO_MANY_REQUESTS};
 use crate::host::messages::{ForwardReason, ForwardedRequest, StreamChange, ToFrontend, ToHost};
 use crate::ids::StreamId;
 use crate::interest::InterestId;
@@ -194,10 +194,9 @@ impl Frontend {
     }
 
     fn reject_oversized(&mut self, call: &Call<'_>, reply: &[u8]) {
-        let text = format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
         self.responder.requests.total += 1;
         self.responder.requests.errors += 1;
-        let payload = error_response(call, INVALID_JSON.with(text));
+        let payload = error_response(call, oversized_request_error());
         self.responder
             .respond_to_call(Some(call), reply, b"", &payload);
     }
@@ -300,13 +299,8 @@ impl Frontend {
             QueuedRequest::New(request) => (None, request),
             QueuedRequest::Returned(id, request) => (Some(id), request),
         };
-        let subject = request.message.as_publication().subject;
-        let subject = self
-            .responder
-            .without_domain(subject.as_bytes())
-            .into_owned();
-        let call = Call::parse(&subject)
-            .expect("the frontend only keeps requests whose subject it has parsed");
+        let subject = request.plain_subject(&self.responder).into_owned();
+        let call = parse_call(&subject);
 
         // A returned request has waited long enough, unless its stream was replaced meanwhile.
         let mut has_waited = false;
@@ -382,16 +376,12 @@ impl Frontend {
     }
 
     fn respond(&mut self, request: &ForwardedRequest, payload: &[u8]) {
-        let message = request.message.as_publication();
-        let audited = request.audit_client.as_deref();
-        let reply = self.responder.response_subject(&message, audited);
+        let reply = request.start_response(&mut self.responder);
         self.responder.respond(&reply, b"", payload);
     }
 
     fn reject(&mut self, call: &Call<'_>, request: &ForwardedRequest, error: ApiError) {
-        let message = request.message.as_publication();
-        let audited = request.audit_client.as_deref();
-        let reply = self.responder.response_subject(&message, audited);
+        let reply = request.start_response(&mut self.responder);
         self.responder.reject(call, &reply, error);
     }
 }

@@ -2,9 +2,10 @@
 //! shard): stream lists and account info. Other requests proceed in the meantime. *Control path.*
 
 use super::Frontend;
-use crate::api::{ApiCounts, Call, Page, StreamInfo};
+use crate::api::{ApiCounts, Page, StreamInfo};
 use crate::config::API_LEVEL;
 use crate::host::messages::{ForwardedRequest, HostStats, ToHost};
+use crate::host::requests::parse_call;
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
@@ -91,10 +92,8 @@ impl Frontend {
     fn finish_query(&mut self, query: StatsQuery) {
         let request = query.request;
         let mut totals = query.totals;
-        let subject = request.message.as_publication().subject;
-        let subject = self.responder.without_domain(subject.as_bytes());
-        let call = Call::parse(&subject)
-            .expect("the frontend only keeps requests whose subject it has parsed");
+        let subject = request.plain_subject(&self.responder);
+        let call = parse_call(&subject);
 
         let catalog = &self.catalog;
         let server = &self.responder.server;

@@ -130,7 +130,7 @@ impl Replicas {
         if is_deleted && view.slot.is_serving {
             view.publish_advisory(Action::Delete, clients);
             view.record_deletion(None);
-            view.stop_background(true);
+            view.stop_background_for_deletion();
         } else if !is_deleted && self[key].member.is_some() {
             // Another server may already be leader, and may have received the same messages.
             self[key].set_serving(&mut view, false);

@@ -301,7 +301,8 @@ impl StreamReplica {
         }
         // A leader's log applies no entries, so its applied index omits the entries that Raft
         // itself creates. Use the commit index instead.
-        (group.is_leader() && group.term() == self.leader_state.term).then(|| group.committed())
+        let is_leader = self.leader_state.is_current(group);
+        is_leader.then(|| group.committed())
     }
 
     /// Rejects the waiting gets because the replica is being removed. The status is "no

@@ -15,14 +15,14 @@ use crate::cluster::{is_for_stream, stepdown, subjects};
 use crate::config::{API_LEVEL, AccountLimits};
 use crate::consumer::Interest;
 use crate::errors::{
-    ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
+    ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, STREAM_TOO_MANY_REQUESTS,
 };
 use crate::history;
 use crate::host::context::HostContext;
 use crate::host::frontend::REQUEST_PATTERNS;
 use crate::host::interests::{InterestKind, SubscriptionRole, api_patterns};
 use crate::host::messages::ForwardedRequest;
-use crate::host::requests::REQUEST_BYTES_MAX;
+use crate::host::requests::{REQUEST_BYTES_MAX, oversized_request_error};
 use crate::host::responder::Responder;
 use crate::host::slot::StreamSlot;
 use crate::host::table::StreamTable;
@@ -74,7 +74,7 @@ pub(in crate::host) struct Relay<'a> {
 
 /// The keys for the frontend's subscriptions to requests and to responses, which no stream has.
 const FRONTEND_KEY: u32 = u32::MAX;
-const RESPONSES_KEY: u32 = u32::MAX - 1;
+pub(super) const RESPONSES_KEY: u32 = u32::MAX - 1;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum wait for a subscription to a request's reply subject.
 const REPLY_INTEREST_TIMEOUT: Duration = Duration::from_millis(250);
@@ -360,12 +360,10 @@ impl Relay<'_> {
             return;
         };
         if message.payload.len() > REQUEST_BYTES_MAX {
-            let text =
-                format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
             self.responder.requests.total += 1;
             return self
                 .responder
-                .reject(&call, message.reply, INVALID_JSON.with(text));
+                .reject(&call, message.reply, oversized_request_error());
         }
 
         let mut request = Box::new(ClientRequest {

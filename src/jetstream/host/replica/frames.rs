@@ -42,12 +42,8 @@ impl JetStreamAccount {
     /// has left it (`false`).
     #[inline]
     pub fn poll_placement_change(&mut self) -> Option<(u64, bool)> {
-        self.host
-            .context
-            .cluster
-            .as_mut()?
-            .placement_changes
-            .pop_front()
+        let cluster = self.host.context.cluster.as_mut()?;
+        cluster.placement_changes.pop_front()
     }
 }
 

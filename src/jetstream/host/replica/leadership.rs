@@ -52,7 +52,7 @@ impl StreamReplica {
         {
             let now = view.context.responder.time.now;
             replica.group.advance(now);
-            if replica.group.is_leader() && replica.group.term() == self.leader_state.term {
+            if self.leader_state.is_current(&replica.group) {
                 replica.commit(stream.log_mut(), now);
             }
         }
@@ -259,8 +259,7 @@ impl StreamReplica {
         let stream = view.slot.stream_mut();
         let replica = self.member.as_mut().expect("the replica is a member");
 
-        let is_deposed =
-            !replica.group.is_leader() || replica.group.term() != self.leader_state.term;
+        let is_deposed = !self.leader_state.is_current(&replica.group);
         if is_deposed || replica.is_deadlocked(now) {
             self.resign(view);
             return SliceStatus::More;
@@ -549,7 +548,7 @@ impl StreamReplica {
         if is_serving {
             view.context.scheduler.busy.push(view.key)
         } else {
-            view.stop_background(false);
+            view.stop_background();
             self.retire(view);
             self.withdraw_pulls(view);
         }

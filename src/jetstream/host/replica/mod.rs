@@ -166,6 +166,14 @@ struct LeaderState {
     last_report: leader_report::ReportSummary,
 }
 
+impl LeaderState {
+    /// Whether the member leads `group`, in the term in which the stream took over.
+    #[inline]
+    fn is_current(&self, group: &Group) -> bool {
+        group.is_leader() && group.term() == self.term
+    }
+}
+
 /// When a stream took over, on both clocks.
 #[derive(Clone, Copy, Debug)]
 struct LeaderSince {

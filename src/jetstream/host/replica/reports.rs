@@ -22,6 +22,9 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Group, Peer, Peers};
 
+/// Why a replica is not current while it is stale, or is being replaced.
+const AWAITS_COPY: &str = "it is waiting for a copy from a leader";
+
 impl StreamReplica {
     /// Describes the replica's group and mirrors for a client. `server` is the client's server, and
     /// mirrors in its cluster come first. Clients assume that the state shown with a leader's name
@@ -159,7 +162,7 @@ impl StreamReplica {
             return None;
         }
         if matches!(self.stage, ReplicaStage::Stale(..)) {
-            return Some("it is waiting for a copy from a leader");
+            return Some(AWAITS_COPY);
         }
         if let Some(failure) = slot.failure() {
             return Some(failure.outage.text());
@@ -262,9 +265,7 @@ impl Replicas {
             let replica = &self[key];
             let reason = match slot.config() {
                 Some(_) => replica.not_current_reason(slot, known_peers),
-                None => replica
-                    .replacement_id
-                    .map(|_| "it is waiting for a copy from a leader".to_owned()),
+                None => replica.replacement_id.map(|_| AWAITS_COPY.to_owned()),
             };
             Some((&*slot.name, reason?))
         });

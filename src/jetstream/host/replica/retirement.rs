@@ -14,6 +14,7 @@
 //! failed. Its error is delayed briefly, so that the successor's response arrives first.
 
 use super::StreamReplica;
+use super::forwarding::RESPONSES_KEY;
 use super::receipts::is_read_only;
 use crate::api::Call;
 use crate::cluster::messages::{self, ClientRequest, HostEvent, ToReplica};
@@ -71,7 +72,7 @@ struct Retirement {
     /// The error response for a publish.
     outcome_unknown_ack: Vec<u8>,
     interest_ids: Vec<InterestId>,
-    /// No other server can serve the stream before this time.
+    /// No other server can serve the stream before this time. `ZERO` once it has resigned.
     sole_leader_until: MonoTime,
     /// When the stream stopped serving, or when the last message arrived.
     last_message_at: MonoTime,
@@ -143,9 +144,9 @@ impl Retirements {
             .entry(leader_subject.to_owned())
             .or_insert_with(|| {
                 self.key_counter = (self.key_counter + 1) % (1 << 30);
-                // Count down from the top of the key space, which streams do not use. `u32::MAX` is
-                // the frontend's key.
-                u32::MAX - 1 - self.key_counter
+                // Count down from the frontend's keys, at the top of the key space, which streams
+                // do not use.
+                RESPONSES_KEY - self.key_counter
             })
     }
 
@@ -236,8 +237,7 @@ impl StreamReplica {
         let retirements = &mut context.cluster_mut().retirements;
         let key = retirements.key_for(&leader_subject);
         self.retirement_key = Some(key);
-        let is_sole_leader =
-            group.is_none_or(|group| group.is_leader() && group.term() == self.leader_state.term);
+        let is_sole_leader = group.is_none_or(|group| self.leader_state.is_current(group));
         let retirement = retirements.by_key.entry(key).or_default();
         retirement.outcome_unknown_ack = publish_error_ack(assignment.name(), &outcome_unknown());
         retirement.sole_leader_until = if is_sole_leader {

@@ -137,11 +137,7 @@ impl UncommittedResponses {
                         held.responses
                             .release(deadline <= now, RESPONSES_PER_SLICE, |response| {
                                 responder.meter.count(cost::OPERATION);
-                                responder.respond(
-                                    response.subject,
-                                    response.headers,
-                                    response.payload,
-                                );
+                                responder.respond_with(response);
                             });
                     if !held.responses.is_empty() {
                         next_check = next_check.min(if has_more { now } else { deadline });
@@ -233,7 +229,7 @@ impl StreamReplica {
             if stall.ticks >= REQUEST_TIMEOUT_TICKS {
                 let responder = &mut view.context.responder;
                 stream.fail_stalled_responses(include_publishes, |response| {
-                    responder.respond(response.subject, response.headers, response.payload);
+                    responder.respond_with(response)
                 });
             }
         }

@@ -387,7 +387,7 @@ impl Moves {
         if let Some(open) = view.slot.as_open()
             && (open.stream.has_dead_letter_inbox() || open.stream.is_republishing())
         {
-            view.stop_background(false);
+            view.stop_background();
         }
 
         let replica = replicas.map(|replicas| replicas.depart(&mut view));
