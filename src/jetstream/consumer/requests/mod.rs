@@ -186,8 +186,35 @@ impl Request {
         }
     }
 
-    fn demand(&self) -> u128 {
-        u128::try_from(self.messages_left).unwrap_or(0)
+    /// The number of messages that the request adds to the consumer's demand.
+    #[inline]
+    fn demand(&self) -> u64 {
+        u64::try_from(self.messages_left).unwrap_or(0)
+    }
+
+    /// Whether a message of this size, which is never 0, is the request's last.
+    #[inline]
+    fn is_completed_by(&self, size: i64) -> bool {
+        self.messages_left <= 1 || self.bytes_left == size
+    }
+
+    /// Deducts a message from the request's limits. Returns by how much its demand has fallen.
+    #[inline]
+    fn deduct(&mut self, size: i64) -> u64 {
+        let demand_before = self.demand();
+        if self.is_completed_by(size) {
+            self.messages_left = self.messages_left.min(1);
+        }
+
+        self.messages_left = self.messages_left.saturating_sub(1);
+        self.bytes_left -= if self.bytes_left > 0 { size } else { 0 };
+        demand_before - self.demand()
+    }
+
+    /// Whether the reply subject has a subscriber. One lookup is enough for a whole slice.
+    #[inline]
+    fn has_subscriber(&self, slice_number: u64, interest: &mut dyn Interest) -> bool {
+        self.interest_slice == slice_number || interest.exists(&self.reply)
     }
 
     /// Whether the request ends when there are no more messages. A no-wait request with an expiry
@@ -359,7 +386,7 @@ impl Requests {
             no_wait_links: Links::UNLINKED,
         });
 
-        self.demand += self.entries[key].demand();
+        self.demand += u128::from(self.entries[key].demand());
         self.queues[usize::from(queue)].push(&mut self.entries, key);
         if self.entries[key].ends_when_drained() {
             self.no_wait_list.push(&mut self.entries, key);
@@ -381,6 +408,8 @@ impl Requests {
     /// final status.
     ///
     /// `size` is the message's size as the client sees it. `budget` is the number of requests that
+    /// [`round`] repeats these checks once for a whole batch.
+    ///
     /// this slice may still examine. Once it is used up, the search continues in the next slice.
     pub(super) fn choose(
         &mut self,
@@ -414,9 +443,7 @@ impl Requests {
                 }
             } else if request.is_too_small_for(size) {
                 self.end(key, Status::MessageTooLarge, outputs);
-            } else if request.interest_slice != self.slice_number
-                && !interest.exists(&request.reply)
-            {
+            } else if !request.has_subscriber(self.slice_number, interest) {
                 self.remove(key);
             } else {
                 self.declined_count = 0;
@@ -474,16 +501,7 @@ impl Requests {
     /// Deducts a message from a request, which then ends or moves to the back of its queue.
     fn count_message(&mut self, key: u32, size: i64, outputs: &mut Vec<Output>) {
         let request = &mut self.entries[key];
-        let demand_before = request.demand();
-        if request.bytes_left > 0 {
-            request.bytes_left -= size;
-            // The byte limit is used up, so make this the request's last message.
-            if request.bytes_left == 0 {
-                request.messages_left = 1;
-            }
-        }
-        request.messages_left = request.messages_left.saturating_sub(1);
-        self.demand -= demand_before - request.demand();
+        self.demand -= u128::from(request.deduct(size));
 
         if request.demand() > 0 {
             if self.len() > 1 {
@@ -676,7 +694,7 @@ impl Requests {
         self.queues[queue].remove(&mut self.entries, key);
 
         let request = self.entries.remove(key).expect("the request is waiting");
-        self.demand -= request.demand();
+        self.demand -= u128::from(request.demand());
         self.reply_bytes -= request.reply.len();
         self.timers.remove(&(request.wake_at, key));
         request.reply
@@ -703,7 +721,13 @@ impl Requests {
         let requests = || entries.iter().map(|(_, request)| request);
         let total_reply_bytes: usize = requests().map(|request| request.reply.len()).sum();
         assert_eq!(self.keys().count(), entries.len(), "each request is queued");
-        assert_eq!(requests().map(Request::demand).sum::<u128>(), *demand);
+        assert_eq!(
+            requests()
+                .map(Request::demand)
+                .map(u128::from)
+                .sum::<u128>(),
+            *demand
+        );
         assert_eq!(total_reply_bytes, *reply_bytes);
         for (key, request) in entries.iter() {
             assert!(

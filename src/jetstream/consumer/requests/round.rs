@@ -24,8 +24,8 @@ pub(in crate::consumer) struct Round<'a> {
     served_count: usize,
     /// Whether every request in the queue has received a message.
     has_wrapped: bool,
-    /// The number of messages delivered that did not complete their request.
-    delivered: u64,
+    /// The demand met by the messages that did not complete their request.
+    demand_met: u64,
     /// The size of the message that completed its request.
     final_size: Option<i64>,
 }
@@ -49,7 +49,7 @@ impl Requests {
             queue,
             served_count: 0,
             has_wrapped: false,
-            delivered: 0,
+            demand_met: 0,
             final_size: None,
         })
     }
@@ -72,14 +72,12 @@ impl Round<'_> {
         if request.is_too_small_for(size) {
             return Acceptance::Rejected;
         }
-        if request.messages_left <= 1 || request.bytes_left == size {
+        if request.is_completed_by(size) {
             self.final_size = Some(size);
             return Acceptance::AcceptedLast;
         }
 
-        request.messages_left -= 1;
-        request.bytes_left -= if request.bytes_left > 0 { size } else { 0 };
-        self.delivered += 1;
+        self.demand_met += request.deduct(size);
         self.current_key = request.queue_links.next().unwrap_or_else(|| {
             self.has_wrapped = true;
             let first = self.requests.queues[self.queue].first();
@@ -92,12 +90,13 @@ impl Round<'_> {
     fn admit(&mut self, size: i64, interest: &mut dyn Interest) -> bool {
         let requests = &mut *self.requests;
         let request = &mut requests.entries[self.current_key];
-        // A request with overflow thresholds cannot join a round, because the consumer's counts
-        // must be checked against them for each message.
+        // These are the checks of `Requests::choose`, which handles a request that fails one. A
+        // request with overflow thresholds cannot join a round, because the consumer's counts must
+        // be checked against them for each message.
         let is_eligible = request.expires > self.now
             && !request.has_thresholds()
             && !request.is_too_small_for(size)
-            && (request.interest_slice == requests.slice_number || interest.exists(&request.reply));
+            && request.has_subscriber(requests.slice_number, interest);
         if is_eligible {
             request.interest_slice = requests.slice_number;
             requests.declined_count = 0;
@@ -122,7 +121,7 @@ impl Round<'_> {
             }
         };
 
-        requests.demand -= u128::from(self.delivered);
+        requests.demand -= u128::from(self.demand_met);
 
         // Rotate the queue until the current request is at its front.
         while let Some(first) = requests.queues[self.queue].first()
