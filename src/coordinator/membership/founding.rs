@@ -42,20 +42,30 @@ pub(crate) struct Founding {
     proposed_at: MonoTime,
     /// For each configured cluster with a gateway link, when the link came up.
     gateway_linked_at: BTreeMap<String, MonoTime>,
-    /// Set while there are enough founders but other servers are absent.
-    waiting: Option<Waiting>,
-    /// When the wait started, and when the last warning was logged.
-    waiting_since: Option<MonoTime>,
-    warned_at: Option<MonoTime>,
-    /// The wait is over, regardless of which servers are absent.
-    is_wait_over: bool,
+    wait: Wait,
+    /// Set by each run that finds enough founders, but waits for other servers.
+    absence: Option<Absence>,
+}
+
+/// The wait for absent servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wait {
+    NotStarted,
+    /// `warned_at` is the time of the last warning.
+    Started {
+        since: MonoTime,
+        warned_at: Option<MonoTime>,
+    },
+    /// This server agrees to found a cluster, regardless of which servers are absent.
+    Over,
 }
 
 #[derive(Clone, Debug)]
-struct Waiting {
+struct Absence {
     founder_count: usize,
     /// Describes the absent servers.
-    absent: String,
+    servers: String,
+    has_warned: bool,
 }
 
 /// How long founders wait for more to appear, unless all configured servers are present.
@@ -73,10 +83,8 @@ impl Founding {
             proposal: 0,
             proposed_at: context.time.now,
             gateway_linked_at: BTreeMap::new(),
-            waiting: None,
-            waiting_since: None,
-            warned_at: None,
-            is_wait_over: false,
+            wait: Wait::NotStarted,
+            absence: None,
         }
     }
 
@@ -88,8 +96,8 @@ impl Founding {
     /// Describes the absent servers. Returns `None` until the first warning, because they may just
     /// be starting slightly later.
     pub(crate) fn absent_servers(&self) -> Option<&str> {
-        self.warned_at?;
-        Some(&self.waiting.as_ref()?.absent)
+        let absence = self.absence.as_ref()?;
+        absence.has_warned.then_some(&absence.servers)
     }
 
     pub(crate) fn quorum<'a>(
@@ -110,7 +118,7 @@ impl Founding {
         std::mem::replace(&mut self.next_member_id, rng.next_u64() | 1)
     }
 
-    /// Starts a run of the coordinator, and updates the gateway link times. Clears `waiting`, which
+    /// Starts a run of the coordinator, and updates the gateway link times. Clears `absence`, which
     /// the run sets again if it still applies.
     pub(super) fn start_run(
         &mut self,
@@ -118,7 +126,7 @@ impl Founding {
         context: &Context,
         network: &mut dyn Network,
     ) {
-        self.waiting = None;
+        self.absence = None;
 
         let previous = std::mem::take(&mut self.gateway_linked_at);
         if is_established {
@@ -165,7 +173,20 @@ impl Founding {
 
         let hash = hash_founders(&candidates);
         let peers: Vec<Peer> = candidates.iter().map(|(peer, _)| *peer).collect();
-        let is_accepted = self.agrees_to_found(&peers, found, detector, context);
+        let quorum = self.quorum(detector, context);
+        let has_quorum = quorum.may_found(peers.iter().copied());
+        let absent = quorum.absent(&peers);
+        if has_quorum && !absent.is_empty() {
+            self.wait_for(
+                absent.join(", "),
+                peers.len(),
+                found,
+                now,
+                &mut context.outbox,
+            );
+        }
+
+        let is_accepted = absent.is_empty() || self.wait == Wait::Over;
         let proposal = if is_accepted { hash } else { 0 };
         if self.proposal != proposal {
             self.proposal = proposal;
@@ -174,7 +195,7 @@ impl Founding {
         }
 
         let quorum = self.quorum(detector, context);
-        if !quorum.may_found(peers.into_iter()) {
+        if !has_quorum {
             if is_overdue {
                 let text = quorum.describe_missing_quorum();
                 context.outbox.log_once(&text);
@@ -200,51 +221,47 @@ impl Founding {
         Some((hash, founders))
     }
 
-    /// Whether this server agrees to found a cluster with `founders`. If not, logs why.
-    fn agrees_to_found(
+    /// Starts or continues the wait for the `absent` servers. Logs the warnings that are due, and
+    /// ends the wait after [`ABSENCE_TIMEOUT`].
+    fn wait_for(
         &mut self,
-        founders: &[Peer],
+        absent: String,
+        founder_count: usize,
         found: &FoundStreams,
-        detector: &FailureDetector,
-        context: &mut Context,
-    ) -> bool {
-        let quorum = self.quorum(detector, context);
-        let absent = quorum.absent(founders).join(", ");
-        let now = context.time.now;
-        if absent.is_empty() || self.is_wait_over {
-            return true;
-        }
-        if !quorum.may_found(founders.iter().copied()) {
-            return false;
-        }
-
-        let waited = now.since(*self.waiting_since.get_or_insert(now));
+        now: MonoTime,
+        outbox: &mut Outbox,
+    ) {
+        let (since, mut warned_at) = match self.wait {
+            Wait::NotStarted => (now, None),
+            Wait::Started { since, warned_at } => (since, warned_at),
+            Wait::Over => return,
+        };
+        let waited = now.since(since);
         if waited >= ABSENCE_TIMEOUT {
-            self.stop_waiting(&absent, &mut context.outbox);
-            return true;
+            return self.stop_waiting(&absent, outbox);
         }
 
-        let warned_at = self.warned_at;
         if waited >= STARTUP_GRACE && warned_at.is_none_or(|at| now.since(at) >= WARN_INTERVAL) {
             let remaining_secs = ABSENCE_TIMEOUT.saturating_sub(waited).as_secs();
-            let count = founders.len();
             let text = format!(
                 "JetStream is waiting for {absent}, which may have streams. In {remaining_secs} s, a new \
                  cluster will be formed without waiting further. To form it now, request \
-                 $JS.API.META.RESCUE with {{\"quorum_needed\":{count}}} in the system account"
+                 $JS.API.META.RESCUE with {{\"quorum_needed\":{founder_count}}} in the system account"
             );
-            context.outbox.log(Level::Warn, text);
+            outbox.log(Level::Warn, text);
             if warned_at.is_none() && found.offer_count(None) > 0 {
                 let text = "Streams are adopted when the cluster is formed";
-                context.outbox.log(Level::Info, text.to_owned());
+                outbox.log(Level::Info, text.to_owned());
             }
-            self.warned_at = Some(now);
+            warned_at = Some(now);
         }
-        self.waiting = Some(Waiting {
-            founder_count: founders.len(),
-            absent,
+
+        self.wait = Wait::Started { since, warned_at };
+        self.absence = Some(Absence {
+            founder_count,
+            servers: absent,
+            has_warned: warned_at.is_some(),
         });
-        false
     }
 
     /// Ends the wait at an operator's request, if at least `needed` founders are present.
@@ -252,26 +269,25 @@ impl Founding {
     /// # Errors
     /// The reason why no cluster can be founded.
     pub(super) fn end_wait(&mut self, needed: usize, outbox: &mut Outbox) -> Result<(), String> {
-        let Some(waiting) = self.waiting.clone() else {
+        let Some(absence) = self.absence.clone() else {
             return Err("the server has not joined a cluster".to_owned());
         };
-        if waiting.founder_count < needed {
-            return Err(format!(
-                "only {} servers are running",
-                waiting.founder_count
-            ));
+        let count = absence.founder_count;
+        if count < needed {
+            return Err(format!("only {count} servers are running"));
         }
-        self.stop_waiting(&waiting.absent, outbox);
+
+        self.stop_waiting(&absence.servers, outbox);
         Ok(())
     }
 
     /// Founds the next cluster without absent servers, because an operator has given them up.
     pub(super) fn skip_wait(&mut self) {
-        self.is_wait_over = true;
+        self.wait = Wait::Over;
     }
 
     fn stop_waiting(&mut self, absent: &str, outbox: &mut Outbox) {
-        self.is_wait_over = true;
+        self.wait = Wait::Over;
         let text = format!("Forming a new JetStream cluster without {absent}");
         outbox.log(Level::Warn, text);
     }
