@@ -28,8 +28,7 @@ use trunkline_jetstream::cluster::{Assignment, DELETED_PREFIX, is_for_stream, su
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     pending: FairQueue<PendingRequest>,
-    /// `None` means immediately.
-    retry_at: Option<MonoTime>,
+    retry_at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -73,14 +72,14 @@ impl PendingRequests {
     }
 
     pub(super) fn retry_soon(&mut self) {
-        self.retry_at = None;
+        self.retry_at = MonoTime::ZERO;
     }
 
     pub(super) fn next_deadline(&self) -> MonoTime {
         if self.pending.is_empty() {
             MonoTime::NEVER
         } else {
-            self.retry_at.unwrap_or(MonoTime::ZERO)
+            self.retry_at
         }
     }
 
@@ -117,7 +116,7 @@ impl PendingRequests {
             return;
         }
 
-        self.retry_at = Some(now.after(RETRY_INTERVAL));
+        self.retry_at = now.after(RETRY_INTERVAL);
         let mut still_waiting = Vec::new();
         while let Some(pending) = self.pending.pop() {
             still_waiting.extend(forwarder.forward(pending, network));
@@ -185,10 +184,10 @@ impl<'a> Forwarder<'a> {
     /// The stream that a request names, according to this server's catalog.
     fn stream_of(&self, request: &ClientRequest) -> Option<&'a Assignment> {
         let call = Call::parse(request.subject.as_bytes())?;
-        Some(
-            self.catalog?
-                .stream_by_name(&request.account, call.stream)?,
-        )
+        let stream = self
+            .catalog?
+            .stream_by_name(&request.account, call.stream)?;
+        Some(stream)
     }
 
     /// Handles a request for which no leader has appeared.

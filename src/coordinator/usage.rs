@@ -33,8 +33,6 @@ pub(super) struct Usage {
     led_locally: BTreeMap<u64, LedStream>,
     /// The streams in `led_locally` whose usage has not been sent in a heartbeat yet.
     unreported: BTreeSet<u64>,
-    /// A server has come up, so the next heartbeats must include all streams in `led_locally`.
-    must_report_all: bool,
     /// Each account's hosts, with the totals last sent to them. `None` if a host has since changed
     /// its own copy.
     hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
@@ -45,7 +43,7 @@ pub(super) struct Usage {
     /// Accounts whose hosts may need an update.
     changed_accounts: BTreeSet<String>,
     /// The earliest time of the next update to the hosts.
-    next_host_update_at: Option<MonoTime>,
+    next_host_update_at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -127,15 +125,12 @@ impl Usage {
 
     /// Reports all usage again, for a server that has just come up.
     pub(super) fn report_all_again(&mut self) {
-        self.must_report_all = true;
+        self.unreported.extend(self.led_locally.keys());
         self.requests.report_all_again();
     }
 
     /// Takes the usage to send in the next heartbeat.
     pub(super) fn take_unreported(&mut self) -> Vec<StreamUsage> {
-        if std::mem::take(&mut self.must_report_all) {
-            self.unreported.extend(self.led_locally.keys());
-        }
         debug_assert!(
             self.unreported
                 .iter()
@@ -314,9 +309,8 @@ impl Usage {
         self.recount(catalog);
 
         let now = context.time.now;
-        if self.next_host_update_at.is_none_or(|at| at <= now) && !self.changed_accounts.is_empty()
-        {
-            self.next_host_update_at = Some(now.after(HEARTBEAT_INTERVAL / 2));
+        if self.next_host_update_at <= now && !self.changed_accounts.is_empty() {
+            self.next_host_update_at = now.after(HEARTBEAT_INTERVAL / 2);
             for account in std::mem::take(&mut self.changed_accounts) {
                 self.send_usage_to_hosts(&account, &mut context.outbox);
             }
