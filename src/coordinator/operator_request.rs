@@ -4,12 +4,14 @@
 //! operator request.
 
 use super::setup::Setup;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use trunkline_api::admission::{Origin, Request};
-use trunkline_api::errors::ApiError;
+use trunkline_api::errors::{self, ApiError};
 use trunkline_api::json;
 use trunkline_consensus::Peer;
-use trunkline_jetstream::api::{self, Success};
+use trunkline_jetstream::api::{self, Server, Success};
+use trunkline_jetstream::catalog::read;
 use trunkline_jetstream::cluster::messages::{Base64Bytes, ClientRequest};
 use trunkline_jetstream::stream::Publication;
 
@@ -145,6 +147,17 @@ pub(super) fn parse_request(
         body: Base64Bytes(message.payload.to_vec()),
         ..ClientRequest::default()
     })
+}
+
+/// Parses a request's body, which must not be empty.
+pub(super) fn read_required<T: DeserializeOwned>(
+    body: &[u8],
+    server: &Server,
+) -> Result<T, ApiError> {
+    if json::is_empty(body) {
+        return Err(errors::BAD_REQUEST);
+    }
+    read(body, server)
 }
 
 /// The meta group's quorum before a rescue, and the quorum of the rescue.

@@ -278,11 +278,10 @@ impl Placer<'_> {
     pub(super) fn replace_peer(
         &self,
         stream: &Assignment,
-        config: &StreamConfig,
         peer: Peer,
     ) -> Result<Assignment, ApiError> {
         let cluster = self.context.known_peers.cluster_of(&stream.wanted);
-        self.replace_peer_in(stream, config, peer, &[cluster])
+        self.replace_peer_in(stream, &stream.config, peer, &[cluster])
     }
 
     /// Replaces `peer` with a server from the first of `clusters` that has space.
@@ -424,7 +423,7 @@ impl Placer<'_> {
         }
 
         let retained = wanted_without(stream, peer);
-        let mut new = if let Ok(replaced) = self.replace_peer(stream, &stream.config, peer) {
+        let mut new = if let Ok(replaced) = self.replace_peer(stream, peer) {
             replaced
         } else if !retained.is_empty() {
             self.moved_to(stream, retained)

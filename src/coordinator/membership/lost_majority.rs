@@ -62,9 +62,10 @@ impl LostMajority {
         self.wait_reason.as_deref()
     }
 
-    /// Returns whether this server is a candidate. `local` is `None` while the server has a meta
-    /// leader, or has no catalog to continue from.
-    pub(super) fn is_candidate(
+    /// Updates the timer and the reason for waiting, and returns whether this server is a
+    /// candidate. `local` is `None` while the server has a meta leader, or has no catalog to
+    /// continue from.
+    pub(super) fn update(
         &mut self,
         local: Option<LocalCatalog<'_>>,
         detector: &FailureDetector,
@@ -114,6 +115,7 @@ impl LostMajority {
             ));
             return false;
         }
+        // The text below spells out `ABSENT_WAIT`.
         if !absent.is_empty() && now.since(since) < ABSENT_WAIT {
             self.wait_reason = Some(format!(
                 "The JetStream cluster is waiting for {}, which may have newer metadata than the \

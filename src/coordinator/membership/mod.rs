@@ -47,7 +47,7 @@ use super::catalog_replica::{CATALOG, CatalogReplica};
 use super::context::Context;
 use super::detector::FailureDetector;
 use super::heartbeat::Position;
-use super::operator_request::{Quorums, RescueRequest};
+use super::operator_request::{Quorums, RescueRequest, read_required};
 use super::removals::Removals;
 use super::setup::Network;
 use files::{StaleCatalog, WriteTimers};
@@ -58,11 +58,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_api::advisory::ClusterEvent;
 use trunkline_api::errors::{self, ApiError};
-use trunkline_api::json;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Identity, Members, Peer, Peers, majority};
-use trunkline_jetstream::catalog::read;
 use trunkline_jetstream::cluster::subjects;
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::{InterestChange, InterestId};
@@ -524,7 +522,7 @@ impl Membership {
         };
         let local = from_replica.or_else(from_stale);
 
-        let is_allowed_by_policy = self.lost_majority.is_candidate(local, detector, context);
+        let is_allowed_by_policy = self.lost_majority.update(local, detector, context);
         let is_requested =
             local.is_some_and(|log| self.rescue.is_due(log.position, detector, context));
         let status = CandidacyStatus {
@@ -658,10 +656,7 @@ impl Membership {
         detector: &FailureDetector,
         context: &mut Context,
     ) -> Result<Quorums, ApiError> {
-        if json::is_empty(body) {
-            return Err(errors::BAD_REQUEST);
-        }
-        let RescueRequest { quorum_needed } = read(body, &context.setup.server)?;
+        let RescueRequest { quorum_needed } = read_required(body, &context.setup.server)?;
         let Ok(new_quorum @ 1..) = usize::try_from(quorum_needed) else {
             return Err(errors::BAD_REQUEST);
         };

@@ -36,13 +36,8 @@ impl CatalogView for AccountView<'_, '_> {
     const MODE: Mode = Mode::Cluster;
 
     fn config(&self, name: &str) -> Option<&StreamConfig> {
-        Some(
-            &self
-                .round
-                .catalog
-                .stream_by_name(self.account, name)?
-                .config,
-        )
+        let stream = self.round.catalog.stream_by_name(self.account, name)?;
+        Some(&stream.config)
     }
 
     fn listed(&self, _: Kind) -> impl Iterator<Item = &StreamConfig> {

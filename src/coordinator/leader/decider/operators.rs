@@ -5,7 +5,7 @@ use super::RoundDecider;
 use crate::catalog::CatalogChangeSet;
 use crate::leader::outcome::Outcome;
 use crate::leader::rebalancing::RebalanceRequest;
-use crate::operator_request::{OperatorRequest, PurgeResponse, ServerRequest};
+use crate::operator_request::{OperatorRequest, PurgeResponse, ServerRequest, read_required};
 use crate::setup::Network;
 use trunkline_api::advisory::ClusterEvent;
 use trunkline_api::errors::{self, ApiError};
@@ -37,14 +37,10 @@ impl RoundDecider<'_> {
         match request {
             OperatorRequest::StepDown => {
                 let now = context.time.now;
+                let successor =
+                    successor(self.round.group, body, &context.known_peers, server, now)?;
                 Ok(Outcome::StepDown {
-                    successor: successor(
-                        self.round.group,
-                        body,
-                        &context.known_peers,
-                        server,
-                        now,
-                    )?,
+                    successor,
                     payload: success,
                 })
             }
@@ -111,11 +107,8 @@ impl RoundDecider<'_> {
         is_removal: bool,
         changes: &mut CatalogChangeSet,
     ) -> Result<(), ApiError> {
-        if json::is_empty(body) {
-            return Err(errors::BAD_REQUEST);
-        }
         let context = &mut *self.round.context;
-        let ServerRequest { peer, peer_id } = read(body, &context.setup.server)?;
+        let ServerRequest { peer, peer_id } = read_required(body, &context.setup.server)?;
         let name = if peer_id.is_empty() { peer } else { peer_id };
         let peer = context
             .known_peers

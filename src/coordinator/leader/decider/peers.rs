@@ -3,11 +3,11 @@
 use super::RoundDecider;
 use crate::catalog::CatalogChangeSet;
 use crate::leader::outcome::Outcome;
+use crate::operator_request::read_required;
 use crate::setup::Network;
 use serde::Deserialize;
 use trunkline_api::errors::{self, ApiError};
-use trunkline_api::json;
-use trunkline_jetstream::catalog::{read, success_response};
+use trunkline_jetstream::catalog::success_response;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 use trunkline_jetstream::stream::Request;
 
@@ -72,7 +72,7 @@ impl RoundDecider<'_> {
         // A leaderless stream may be waiting for a replica that is no longer among its desired
         // servers (`wanted`).
         let replaced = if stream.wanted.contains(&peer) {
-            let replaced = placer.replace_peer(stream, &stream.config, peer);
+            let replaced = placer.replace_peer(stream, peer);
             replaced.map_err(|_| errors::PEER_REMAP)
         } else if !is_leaderless_removal || !stream.active.contains(&peer) {
             return Err(errors::CLUSTER_PEER_NOT_MEMBER);
@@ -91,10 +91,7 @@ impl RoundDecider<'_> {
     }
 
     fn parse_peer(&self, request: &Request<'_>) -> Result<String, ApiError> {
-        if json::is_empty(request.body) {
-            return Err(errors::BAD_REQUEST);
-        }
-        let PeerRequest { peer } = read(request.body, &self.round.context.setup.server)?;
+        let PeerRequest { peer } = read_required(request.body, &self.round.context.setup.server)?;
         if peer.is_empty() {
             Err(errors::BAD_REQUEST)
         } else {

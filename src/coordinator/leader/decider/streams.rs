@@ -22,15 +22,10 @@ impl RoundDecider<'_> {
         changes: &mut CatalogChangeSet,
     ) -> Result<Outcome, ApiError> {
         let Entry { config, created } = entry;
-        let clusters = self
-            .round
-            .context
-            .known_peers
-            .clusters_from(&[request.origin]);
-        let servers = self
-            .round
-            .placer()
-            .place(&config, ReplicaSize::default(), &[], &clusters)?;
+        let known_peers = &self.round.context.known_peers;
+        let clusters = known_peers.clusters_from(&[request.origin]);
+        let placer = self.round.placer();
+        let servers = placer.place(&config, ReplicaSize::default(), &[], &clusters)?;
 
         let action = if is_restore {
             Action::StreamRestored
@@ -80,10 +75,8 @@ impl RoundDecider<'_> {
         config: StreamConfig,
         changes: &mut CatalogChangeSet,
     ) -> Result<Outcome, ApiError> {
-        let mut new = self
-            .round
-            .placer()
-            .reconfigure(old, &config, request.origin)?;
+        let placer = self.round.placer();
+        let mut new = placer.reconfigure(old, &config, request.origin)?;
         let event = Box::new(Event {
             changes: changed_fields(&old.config, &config),
             ..self.event(Action::StreamUpdated, request, &config.name)
@@ -130,14 +123,10 @@ impl RoundDecider<'_> {
 
     /// The history event for a change that `request` makes to a stream.
     fn event(&self, action: Action, request: &ClientRequest, stream: &str) -> Event {
+        let time = self.round.context.time.wall;
         Event {
             by: request.actor.as_deref().cloned(),
-            ..Event::new(
-                action,
-                &request.account,
-                stream,
-                self.round.context.time.wall,
-            )
+            ..Event::new(action, &request.account, stream, time)
         }
     }
 }
