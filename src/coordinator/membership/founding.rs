@@ -286,6 +286,13 @@ impl Founding {
         self.wait = Wait::Over;
     }
 
+    /// Forgets the wait, because a cluster is established. If that cluster is lost, the next
+    /// founding waits again. An attempt that is abandoned earlier keeps the wait's progress, so
+    /// that its retry needs neither a second timeout nor a second request.
+    pub(super) fn reset_wait(&mut self) {
+        self.wait = Wait::NotStarted;
+    }
+
     fn stop_waiting(&mut self, absent: &str, outbox: &mut Outbox) {
         self.wait = Wait::Over;
         let text = format!("Forming a new JetStream cluster without {absent}");
@@ -301,4 +308,150 @@ fn hash_founders(founders: &[(Peer, u64)]) -> u64 {
         bytes.put_varints(&[peer.0, *id]);
     }
     fnv_1a_64(&bytes) | 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::heartbeat::Heartbeat;
+    use crate::{Coordinator, Setup};
+    use std::sync::Arc;
+    use trunkline_api::json::UnknownFields;
+    use trunkline_base::ids::AccountId;
+    use trunkline_jetstream::api::Server;
+    use trunkline_jetstream::cluster::messages;
+    use trunkline_jetstream::consumer::Moment;
+    use trunkline_jetstream::host::StreamShards;
+    use trunkline_protocols::protocol::info::RoutedPeers;
+    use trunkline_wal::Replay;
+
+    struct OpenLinks;
+
+    impl Network for OpenLinks {
+        fn has_subscriber(&mut self, _: &str) -> bool {
+            true
+        }
+
+        fn account(&mut self, _: &str) -> Option<AccountId> {
+            None
+        }
+
+        fn has_foreign_jetstream(&mut self) -> bool {
+            false
+        }
+
+        fn has_gateway(&mut self, _: &str) -> bool {
+            false
+        }
+    }
+
+    /// The first of three configured servers. The third is absent.
+    fn first_of_three() -> Coordinator {
+        let server = Server {
+            name: "S1".to_owned(),
+            version: "1".to_owned(),
+            domain: String::new(),
+            ack_format: Default::default(),
+            owners: Default::default(),
+            site: None,
+            streaming: None,
+            unknown_fields: UnknownFields::Reject,
+            is_strict: false,
+            limits: Default::default(),
+            max_payload: 1 << 20,
+            max_pending: 64 << 20,
+            capacity: Arc::default(),
+        };
+        let setup = Setup {
+            server: Arc::new(server),
+            server_id: "1".to_owned(),
+            cluster_name: "C".to_owned(),
+            system_account: "SYS".to_owned(),
+            tags: Vec::new(),
+            routes: 3,
+            routed: RoutedPeers {
+                unreachable_routes: vec!["S3:6222".to_owned()],
+                ..RoutedPeers::default()
+            },
+            gateways: Vec::new(),
+            unique_tag: String::new(),
+            max_ha_assets: 0,
+            peer_timeout: Duration::MAX,
+            unreachable_timeout: Duration::MAX,
+            continues_without_majority: false,
+            auto_rebalance: false,
+            rebalance_rate: 0,
+            capacity: [0; 2],
+            shards: StreamShards::ONE,
+            is_leaving: false,
+        };
+        let time = Moment {
+            now: MonoTime::ZERO,
+            wall: 0,
+        };
+        Coordinator::new(setup, Vec::new(), Replay::default(), 1, time)
+    }
+
+    /// Receives a heartbeat from the second server, which is in the established `cluster`, or in
+    /// none if that is 0.
+    fn receive_heartbeat(coordinator: &mut Coordinator, cluster: u64) {
+        let Coordinator {
+            context, detector, ..
+        } = coordinator;
+        let mut heartbeat = Heartbeat {
+            name: "S2".to_owned(),
+            boot: context.boot_id ^ 1,
+            hears: vec![context.boot_id],
+            cluster,
+            is_established: cluster != 0,
+            offer: (2, 0),
+            ..Heartbeat::default()
+        };
+        heartbeat.log.group = u64::from(cluster != 0);
+        detector.handle_heartbeat(&messages::encode(&heartbeat), context);
+        detector.update_status(context, &mut OpenLinks);
+    }
+
+    /// Lets `elapsed` pass, and negotiates with the second server. Returns whether the first
+    /// proposes to found a cluster.
+    fn negotiate_after(coordinator: &mut Coordinator, elapsed: Duration) -> bool {
+        coordinator.context.time.now = coordinator.context.time.now.after(elapsed);
+        receive_heartbeat(coordinator, 0);
+
+        let Coordinator {
+            context,
+            detector,
+            founding,
+            ..
+        } = coordinator;
+        founding.negotiate(false, &FoundStreams::default(), detector, context);
+        founding.proposal != 0
+    }
+
+    #[test]
+    fn a_founding_after_an_established_cluster_waits_again() {
+        for first_wait in [STARTUP_GRACE, ABSENCE_TIMEOUT] {
+            let coordinator = &mut first_of_three();
+            assert!(!negotiate_after(coordinator, Duration::ZERO));
+            assert_eq!(
+                negotiate_after(coordinator, first_wait),
+                first_wait == ABSENCE_TIMEOUT
+            );
+
+            receive_heartbeat(coordinator, 7);
+            coordinator.membership.update(
+                &mut coordinator.founding,
+                &coordinator.assignments,
+                &mut coordinator.removals,
+                &coordinator.detector,
+                &mut coordinator.context,
+                &mut OpenLinks,
+            );
+            assert_eq!(coordinator.membership.cluster(), 7);
+
+            // The second server has lost its store, long after the first wait.
+            assert!(!negotiate_after(coordinator, ABSENCE_TIMEOUT));
+            assert!(negotiate_after(coordinator, ABSENCE_TIMEOUT));
+        }
+    }
 }

@@ -326,6 +326,9 @@ impl Membership {
         self.is_shut_out = surroundings.foreign_server.is_some()
             && !self.has_been_current
             && self.leader_watch.is_leaderless_for(FOUNDING_TIMEOUT, now);
+        if is_established || surroundings.newest.is_some() {
+            founding.reset_wait();
+        }
         let has_won_vote = self.run_vote(detector, context);
 
         let alert = self.find_alert(&surroundings, assignments, detector, context);
