@@ -38,11 +38,11 @@ const BACKOFF_FACTOR_MAX: u32 = 30;
 const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 /// Maximum number of URLs that one dial tries.
 const CANDIDATES_MAX: usize = 16;
-/// Rejections that a hub will repeat until an operator intervenes, each with the time to wait
-/// before retrying.
+/// Rejections of a login that a hub will repeat until an operator intervenes, each with the time to
+/// wait before retrying. An open link chooses its own delay ([`LinkEvent::Rejected`]).
 const PERSISTENT_REJECTIONS: [(&str, Duration); 3] = [
-    ("Loop detected", BACKOFF_MAX),
-    ("same cluster name", BACKOFF_MAX),
+    (Hubs::LOOP_DETECTED, Hubs::CONFIG_ERROR_DELAY),
+    ("same cluster name", Hubs::CONFIG_ERROR_DELAY),
     ("minimum version", Duration::from_secs(5)),
 ];
 
@@ -104,6 +104,11 @@ struct Remote {
 }
 
 impl Hubs {
+    /// The words by which both ends recognize the error for a loop, as nats-server does.
+    pub const LOOP_DETECTED: &str = "Loop detected";
+    /// Redial delay after a configuration error, which will not be fixed within a second.
+    pub const CONFIG_ERROR_DELAY: Duration = Duration::from_secs(30);
+
     /// There are no remotes until [`Hubs::configure`] is called. `seed` randomizes the backoff.
     pub fn new(cluster: String, seed: u64) -> Hubs {
         Hubs {

@@ -28,14 +28,12 @@ use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
 use trunkline_protocols::protocol::route::{InterestOp, marks};
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::links::{LinkEvent, LinkKind};
+use trunkline_routing::links::{Hubs, LinkEvent, LinkKind};
 use trunkline_routing::router::relay::interest_updates;
 use trunkline_routing::router::{
     API_GROUP_PREFIX, LOOP_PREFIX, LeafPolicy, LinkPolicy, Router, SystemApi, link_directory,
 };
 
-/// Redial delay after a configuration error, which will not be fixed within a second.
-pub(super) const CONFIG_ERROR_REDIAL_DELAY: Duration = Duration::from_secs(30);
 /// A link that closes within this time after an `-ERR` is assumed to have closed for that error.
 const ERROR_ATTRIBUTION_WINDOW: Duration = Duration::from_secs(2);
 const MAX_ERROR_BYTES: usize = 1024;
@@ -60,7 +58,16 @@ pub(super) struct Leaf {
 #[derive(Debug)]
 struct RemoteError {
     reason: String,
+    kind: LinkErrorKind,
     received_at: MonoTime,
+}
+
+/// The cause of an error on either side of an open link. An `-ERR` carries only a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LinkErrorKind {
+    Loop,
+    PermissionsViolation,
+    Other,
 }
 
 /// A subscription that a stream import makes in the exporting account.
@@ -72,6 +79,25 @@ struct ImportSubscription {
     queue: Vec<u8>,
     /// The pattern to which the leaf node subscribed.
     leaf_pattern: Vec<u8>,
+}
+
+impl LinkErrorKind {
+    pub(super) fn parse(error: &str) -> LinkErrorKind {
+        if error.contains(Hubs::LOOP_DETECTED) {
+            LinkErrorKind::Loop
+        } else if error.contains("Permissions Violation") {
+            LinkErrorKind::PermissionsViolation
+        } else {
+            LinkErrorKind::Other
+        }
+    }
+
+    pub(super) fn redial_delay(self) -> Duration {
+        match self {
+            LinkErrorKind::Loop | LinkErrorKind::PermissionsViolation => Hubs::CONFIG_ERROR_DELAY,
+            LinkErrorKind::Other => Duration::ZERO,
+        }
+    }
 }
 
 impl Leaf {
@@ -506,8 +532,9 @@ impl Route {
         context.router.charge(cost::ERROR);
         let text = String::from_utf8_lossy(&text[..text.len().min(MAX_ERROR_BYTES)]);
         let reason = format!("Leafnode Error {text}");
-        if reason.contains("Loop detected") {
-            self.abandon_dial(&reason, CONFIG_ERROR_REDIAL_DELAY, context);
+        let kind = LinkErrorKind::parse(&reason);
+        if kind == LinkErrorKind::Loop {
+            self.abandon_dial(&reason, kind.redial_delay(), context);
             return Err(CloseReason::ParseError);
         }
 
@@ -515,6 +542,7 @@ impl Route {
         if let Some(leaf) = &mut self.leaf {
             leaf.last_error = Some(RemoteError {
                 reason,
+                kind,
                 received_at: context.now,
             });
         }
@@ -525,8 +553,7 @@ impl Route {
         if let Some(error) = self.leaf.as_mut().and_then(|leaf| leaf.last_error.take())
             && context.now.since(error.received_at) < ERROR_ATTRIBUTION_WINDOW
         {
-            let retry_after = redial_delay(&error.reason);
-            self.report_rejection(error.reason, retry_after, context);
+            self.report_rejection(error.reason, error.kind.redial_delay(), context);
         }
 
         if let Some(leaf) = &mut self.leaf {
@@ -540,7 +567,9 @@ impl Route {
     pub(super) fn reject_loop(&self, context: &mut Context<'_>) -> CloseReason {
         let account = self.info.share.pinned_account().unwrap_or_default();
         let reason = format!(
-            "Loop detected for leafnode account={account:?}. Delaying attempt to reconnect for 30s"
+            "{} for leafnode account={account:?}. Delaying attempt to reconnect for {}s",
+            Hubs::LOOP_DETECTED,
+            LinkErrorKind::Loop.redial_delay().as_secs()
         );
         self.reject(&reason, context)
     }
@@ -562,15 +591,6 @@ impl Route {
             retry_after,
         };
         self.report(event, context);
-    }
-}
-
-/// The redial delay after an error on either side.
-pub(super) fn redial_delay(error: &str) -> Duration {
-    if error.contains("Loop detected") || error.contains("Permissions Violation") {
-        CONFIG_ERROR_REDIAL_DELAY
-    } else {
-        Duration::ZERO
     }
 }
 

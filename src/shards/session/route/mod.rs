@@ -68,7 +68,7 @@ use super::liveness::round_trip;
 use super::role::{Context, Handled};
 use crate::session::failures;
 use bytes::Bytes;
-use leaf::Leaf;
+use leaf::{Leaf, LinkErrorKind};
 use listing::Listing;
 pub(crate) use lost_requests::respond_to_lost_requests;
 use peer_monitor::PeerMonitor;
@@ -641,7 +641,7 @@ impl Route {
     fn log_close_reason(&self, reason: &str, context: &mut Context<'_>) {
         match self.kind {
             LinkKind::Route => self.log(Level::Error, reason, context),
-            _ => self.abandon_dial(reason, leaf::redial_delay(reason), context),
+            _ => self.abandon_dial(reason, LinkErrorKind::parse(reason).redial_delay(), context),
         }
     }
 

@@ -9,7 +9,6 @@
 //! link is newer.
 
 use super::Route;
-use super::leaf::CONFIG_ERROR_REDIAL_DELAY;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
-use trunkline_routing::links::LinkKind;
+use trunkline_routing::links::{Hubs, LinkKind};
 use trunkline_routing::router::OpenLink;
 
 /// The properties that decide between twins.
@@ -170,7 +169,7 @@ impl Route {
             TwinVerdict::Duplicate => {
                 let reason = "Another remote already connects this account to the same \
                            account of that cluster";
-                self.abandon_dial(reason, CONFIG_ERROR_REDIAL_DELAY, context);
+                self.abandon_dial(reason, Hubs::CONFIG_ERROR_DELAY, context);
                 Err(CloseReason::DuplicateLeafnode)
             }
         }
