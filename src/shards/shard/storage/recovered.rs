@@ -40,6 +40,17 @@ pub(in crate::shard) struct Unhosted {
     failed_purges: BTreeSet<String>,
 }
 
+/// What became of a recovered part of a stream.
+enum Adoption {
+    /// The host of its account has it.
+    Hosted(ClaimStatus),
+    /// The stream does not run, for this reason. Its files are kept.
+    NotLoaded(&'static str),
+    /// It is unhosted, and has no files. The stream's part with the files is `NotLoaded`, so that
+    /// the stream is reported once.
+    WaitingWithoutFiles,
+}
+
 impl Unhosted {
     /// Iterates over the accounts with their streams, in name order, starting after `account`.
     pub(in crate::shard) fn after(
@@ -117,38 +128,36 @@ impl Unhosted {
 }
 
 impl Storage {
-    fn inherit(
-        &mut self,
-        common: &mut Common,
-        recovered: RecoveredPart,
-    ) -> Result<ClaimStatus, &'static str> {
+    fn inherit(&mut self, common: &mut Common, recovered: RecoveredPart) -> Adoption {
         let name = &recovered.directory.account;
         if let Some(account) = common.settings.accounts.find_by_name(name.as_bytes())
             && let Some(key) = self.find_or_start_host(common, account)
         {
-            return self.with_host(common, key, |host, context| {
+            let adopted = self.with_host(common, key, |host, context| {
                 host.adopt_recovered(recovered, context)
             });
+            return adopted.map_or_else(Adoption::NotLoaded, Adoption::Hosted);
         }
 
-        // A stream is recovered in several parts. Only the part with the files reports the error,
-        // so that it is reported once.
         let has_files = recovered.has_files() || recovered.is_unlisted();
         self.unhosted.add(recovered);
         if has_files {
-            return Err("its account has no JetStream");
+            Adoption::NotLoaded("its account has no JetStream")
+        } else {
+            Adoption::WaitingWithoutFiles
         }
-        Ok(ClaimStatus::Exclusive)
     }
 
     pub(super) fn inherit_or_warn(&mut self, common: &mut Common, recovered: RecoveredPart) {
         let directory = Arc::clone(&recovered.directory);
         let problem = match self.inherit(common, recovered) {
-            Ok(ClaimStatus::Exclusive) => return,
-            Ok(ClaimStatus::Shared) => {
+            Adoption::Hosted(ClaimStatus::Exclusive) | Adoption::WaitingWithoutFiles => return,
+            Adoption::Hosted(ClaimStatus::Shared) => {
                 "shares subjects with another stream: update or delete one of them".to_owned()
             }
-            Err(reason) => format!("is not loaded, and its files are kept: {reason}"),
+            Adoption::NotLoaded(reason) => {
+                format!("is not loaded, and its files are kept: {reason}")
+            }
         };
 
         let stream = &directory.stream;
@@ -181,7 +190,12 @@ impl Shard {
     ///
     /// [`distribute_streams`]: super::distribute_streams
     pub fn inherit(&mut self, recovered: RecoveredPart) -> Result<ClaimStatus, &'static str> {
-        self.storage.inherit(&mut self.common, recovered)
+        match self.storage.inherit(&mut self.common, recovered) {
+            Adoption::Hosted(status) => Ok(status),
+            Adoption::NotLoaded(reason) => Err(reason),
+            // It claims no subjects yet, so it shares none.
+            Adoption::WaitingWithoutFiles => Ok(ClaimStatus::Exclusive),
+        }
     }
 
     /// Like [`Shard::inherit`], but logs any problem.
