@@ -177,7 +177,8 @@ impl UplinkWork<'_> {
     }
 }
 
-/// Decodes the handle by which a session store refers to a connection.
+/// Decodes the handle by which a session store refers to a connection. It is the inverse of
+/// `mqtt::session_store::agent_handle`.
 #[inline]
 fn connection_of_handle(handle: u64) -> ConnectionId {
     ConnectionId {

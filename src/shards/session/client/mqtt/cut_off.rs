@@ -47,7 +47,7 @@ use super::session_store::agent_handle;
 use super::uplink::Uplink;
 use super::{Device, Stage, UNCLAIMED};
 use crate::session::connected_user::ConnectedUser;
-use crate::session::role::Context;
+use crate::session::role::{Context, Handled};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::cost;
@@ -58,7 +58,6 @@ use trunkline_mqtt::lease::PARTITION_TIMEOUT;
 use trunkline_mqtt::records::{Added, Content, Notice, Record, Request, to_bytes};
 use trunkline_mqtt::{client_id_hash, local_will_headers};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::mqtt::MqttError;
 use trunkline_routing::interest::CacheHint;
 
 /// The delay between announcing a client ID and sending `CONNACK`, during which an older connection
@@ -250,26 +249,20 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
         context.router.charge(cost::OPERATION);
 
         let encoded = bytes.clone();
-        if let Some(Request::Leave {
-            token,
-            id,
-            expiry_seconds: 0,
-            will: Some(will),
-            is_published: Added(false),
-            requested_at,
-        }) = Request::read(&mut &encoded[..])
-            && layout.store_of(will.content.subject) == index
-        {
-            *bytes = to_bytes(&Request::Leave {
-                token,
-                id,
+        if let Some(mut request) = Request::read(&mut &encoded[..])
+            && let Request::Leave {
                 expiry_seconds: 0,
                 will: Some(will),
-                is_published: Added(true),
-                requested_at,
-            });
+                is_published: Added(is_published @ false),
+                ..
+            } = &mut request
+            && layout.store_of(will.content.subject) == index
+        {
+            let content = will.content;
+            *is_published = true;
+            *bytes = to_bytes(&request);
             store.channel.overwrite(*end, bytes);
-            publish_will(account, will.content, context);
+            publish_will(account, content, context);
         }
 
         if context.router.is_spent() {
@@ -337,13 +330,13 @@ impl Device {
         }
     }
 
-    /// Handles another connection's announcement of the same client ID.
-    pub(super) fn handle_conflicting_announcement(
+    /// Handles the notice that a cut-off server accepted another connection with this client ID.
+    pub(crate) fn handle_conflict_notice(
         &mut self,
         user: &mut ConnectedUser,
         other_rank: Rank,
         context: &mut Context<'_>,
-    ) -> Result<(), MqttError> {
+    ) -> Handled {
         let (_, other_token) = other_rank;
         let is_unannounced = self.stage == Stage::Claiming && self.cut_off_connect_time == 0;
         if self.token == other_token || is_unannounced {
@@ -352,7 +345,9 @@ impl Device {
             return Ok(());
         }
         if (self.cut_off_connect_time, self.token) < other_rank {
-            return self.close_for_takeover(user, context);
+            return self
+                .close_for_takeover(user, context)
+                .map_err(|error| self.fail(user, error, context));
         }
 
         // Announce again: the other server's clock may be behind, and the other connection may have

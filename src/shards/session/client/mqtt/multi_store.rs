@@ -24,6 +24,7 @@
 //! - A QoS 2 message whose identifier any store holds is not sent to any store again.
 
 use super::session_store::STORE_LOST;
+use super::uplink::FIRST_STORE;
 use super::{Device, Stage, agent};
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
@@ -199,7 +200,7 @@ impl Device {
                     has_session,
                     retained_scans,
                 }));
-                let other_stores = multi_store.layout.all_stores() & !1;
+                let other_stores = multi_store.layout.all_stores() & !FIRST_STORE;
                 self.claim_session(user, other_stores, context);
             }
         }
@@ -269,7 +270,7 @@ impl Device {
             requested_at: Added(0),
         });
         self.switch_layout(uplink.layout);
-        self.claim_session(user, 1, context);
+        self.claim_session(user, FIRST_STORE, context);
     }
 
     pub(super) fn handle_store_caught_up(

@@ -55,6 +55,16 @@ pub(super) enum StoreTarget<'a> {
     Stores(StoreSet),
 }
 
+impl ResponseKind {
+    /// Whether the request makes each of its stores look up retained messages.
+    pub(super) fn wants_retained(self) -> bool {
+        match self {
+            ResponseKind::Subscribed { wants_retained, .. } => wants_retained,
+            other => other == ResponseKind::CaughtUp,
+        }
+    }
+}
+
 impl StoreTarget<'_> {
     pub(super) const ALL: StoreTarget<'static> = StoreTarget::Stores(StoreSet::MAX);
 }
@@ -283,11 +293,7 @@ impl Device {
                     self.send_ready_responses(user, context)?;
                     return Err(STORE_FULL);
                 }
-                ResponseKind::CaughtUp
-                | ResponseKind::Subscribed {
-                    wants_retained: true,
-                    ..
-                } => self.finish_retained_scan(user, context),
+                kind if kind.wants_retained() => self.finish_retained_scan(user, context),
                 _ => {}
             }
         }

@@ -4,14 +4,13 @@
 //! *Hot path* of QoS 1 and 2.
 
 use super::connect::decode_will;
-use super::cut_off::{
-    ANNOUNCEMENT_DELAY, Rank, can_be_cut_off, id_entry, publish_will, wall_nanos,
-};
+use super::cut_off::{ANNOUNCEMENT_DELAY, can_be_cut_off, id_entry, publish_will, wall_nanos};
 use super::filters::may_receive;
 use super::multi_store::GrantedSession;
 use super::output::{pause_live_deliveries, resume_live_deliveries};
 use super::requests::StoreTarget;
 use super::retainers::is_publisher_revoked;
+use super::uplink::FIRST_STORE;
 use super::{Device, Stage, UNCLAIMED, as_sender, mqtt_options};
 use crate::session::client::Client;
 use crate::session::connected_user::ConnectedUser;
@@ -71,7 +70,8 @@ impl Client {
     }
 }
 
-/// The handle by which the agent finds the connection.
+/// The handle by which the agent finds the connection. `shard::agents::connection_of_handle`
+/// decodes it.
 pub(super) fn agent_handle(user: &ConnectedUser) -> u64 {
     let id = user.endpoint.id;
     u64::from(id.slot.0) << 32 | u64::from(id.generation)
@@ -127,17 +127,6 @@ impl Device {
             self.connect_without_store(user, context);
         }
         Ok(())
-    }
-
-    /// Handles the notice that a cut-off server accepted another connection with this client ID.
-    pub(crate) fn handle_conflict_notice(
-        &mut self,
-        user: &mut ConnectedUser,
-        other_rank: Rank,
-        context: &mut Context<'_>,
-    ) -> Handled {
-        self.handle_conflicting_announcement(user, other_rank, context)
-            .map_err(|error| self.fail(user, error, context))
     }
 
     /// Claims the session on every channel that is newer than the last claim.
@@ -211,8 +200,7 @@ impl Device {
         context: &mut Context<'_>,
     ) {
         if self.stage == Stage::Claiming && self.cut_off_connect_time == 0 && !self.is_joining() {
-            // Bit 0 is the first store.
-            stores &= 1;
+            stores &= FIRST_STORE;
         }
         let is_renewal = self.stage == Stage::Connected && self.cut_off_connect_time == 0;
         self.send_claim(user, stores, is_renewal, context);
@@ -259,9 +247,9 @@ impl Device {
             };
             let bytes = stores.count_ones() as usize * join.subscriptions.len();
             context.router.charge(bytes / cost::COPIED_BYTES_PER_STEP);
-            // The first store (bit 0) gets a claim, and all others a join.
-            uplink.push(stores & !1, &Request::Join { claim, join });
-            stores &= 1;
+            // The first store gets a claim, and all others a join.
+            uplink.push(stores & !FIRST_STORE, &Request::Join { claim, join });
+            stores &= FIRST_STORE;
         }
 
         let request = Request::Claim {
@@ -541,15 +529,15 @@ impl Device {
                 let outboxes = &mut context.router.outboxes;
                 outboxes.with_window(slot, |window, _, _| window.set_store_id(store_id));
 
+                let session = GrantedSession {
+                    has_session,
+                    retained_scans,
+                };
                 if self.stage == Stage::Connected && self.is_persistent && !has_session {
                     Err(MqttError(Reason::UNAVAILABLE, SESSION_LOST))
                 } else if self.multi_store.is_some()
                     && let Some(grant) = grant.0
                 {
-                    let session = GrantedSession {
-                        has_session,
-                        retained_scans,
-                    };
                     self.handle_multi_store_grant(
                         user,
                         store_index,
@@ -559,13 +547,7 @@ impl Device {
                         context,
                     )
                 } else {
-                    self.handle_single_store_grant(
-                        user,
-                        has_session,
-                        retained_scans,
-                        subscriptions,
-                        context,
-                    )
+                    self.handle_single_store_grant(user, session, subscriptions, context)
                 }
             }
             ConnectionEvent::Missing { .. } => {
@@ -614,22 +596,21 @@ impl Device {
     fn handle_single_store_grant(
         &mut self,
         user: &mut ConnectedUser,
-        has_session: bool,
-        retained_scans: u32,
+        session: GrantedSession,
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
         self.cut_off_connect_time = 0;
         let is_new = self.stage == Stage::Claiming;
         if is_new {
-            self.accept_device(user, has_session, context);
+            self.accept_device(user, session.has_session, context);
         }
-        self.expect_retained_scans(user, retained_scans, context);
+        self.expect_retained_scans(user, session.retained_scans, context);
         if is_new {
             self.restore_filters(user, subscriptions, context);
             self.resume_if_throttled(user, context);
         }
-        self.report_shared_filters(user, 1, context)
+        self.report_shared_filters(user, FIRST_STORE, context)
     }
 
     /// Closes the connection in favour of another with the same client ID, now or after

@@ -76,8 +76,7 @@ impl Device {
                 ..entry.subscription()
             };
             let pending = PendingResponse::success(ResponseKind::CaughtUp);
-            let target = StoreTarget::ALL;
-            self.request_subscription(user, target, subscription, true, pending, context)?;
+            self.request_subscription(user, StoreTarget::ALL, subscription, pending, context)?;
         }
         Ok(())
     }
@@ -106,7 +105,6 @@ impl Device {
         user: &mut ConnectedUser,
         target: StoreTarget<'_>,
         mut subscription: Subscription<'_>,
-        wants_retained: bool,
         pending: PendingResponse,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
@@ -117,6 +115,7 @@ impl Device {
             subscription.options = options.granted(0).0;
         }
 
+        let wants_retained = pending.kind.wants_retained();
         let request = Request::Subscribe {
             token: self.token,
             subscription,
@@ -159,8 +158,7 @@ impl Device {
         let added = self.add_filter(user, subscription, context);
         added.map_err(|reason| MqttError(reason, "a shared subscription cannot be renewed"))?;
         let pending = PendingResponse::success(ResponseKind::Joined);
-        let target = StoreTarget::ALL;
-        self.request_subscription(user, target, subscription, false, pending, context)
+        self.request_subscription(user, StoreTarget::ALL, subscription, pending, context)
     }
 
     /// Reports the shared subscriptions without a queue to these session stores. Repeated on each
@@ -192,7 +190,7 @@ impl Device {
             } else {
                 let pending = PendingResponse::success(ResponseKind::None);
                 let target = StoreTarget::Stores(stores);
-                self.request_subscription(user, target, entry, false, pending, context)?;
+                self.request_subscription(user, target, entry, pending, context)?;
             }
         }
         Ok(())
@@ -359,8 +357,7 @@ impl Device {
         if !wants_retained && !self.is_tracked && !options.requests_queue() && group.is_empty() {
             return self.respond_in_order(user, pending, context);
         }
-        let target = StoreTarget::ALL;
-        self.request_subscription(user, target, subscription, wants_retained, pending, context)
+        self.request_subscription(user, StoreTarget::ALL, subscription, pending, context)
     }
 
     /// Whether a filter must ask for a queue. With QoS 1 or 2, a persistent session has one anyway.

@@ -32,6 +32,9 @@ const MAX_LARGE_FRAMES_PER_STORE: usize = 64;
 /// cluster that is still starting may reject one.
 const MAX_CREATE_REJECTIONS: u32 = 2;
 
+/// The set of only the first store, at which a new connection claims its session.
+pub(super) const FIRST_STORE: StoreSet = 1;
+
 /// The uplinks of a shard.
 #[derive(Debug, Default)]
 pub struct Uplinks {
