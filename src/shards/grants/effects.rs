@@ -66,6 +66,12 @@ struct Republish {
     dest: String,
 }
 
+/// Whether a user has no grants, and `publish` restricts it. Grants have their own rules for reply
+/// subjects and headers.
+pub fn has_publish_rules(permissions: &Permissions) -> bool {
+    permissions.grants().is_none() && permissions.restricts_publishing()
+}
+
 /// Whether the body of a JetStream request may name a subject for the server to publish to.
 pub fn names_destination(subject: &[u8]) -> bool {
     const CALLS: [&[u8]; 7] = [
@@ -132,8 +138,7 @@ impl<'a> EffectCheck<'a> {
     /// # Errors
     /// If the message is rejected, or must wait for a lookup.
     pub fn check(&self, attempt: PublishAttempt<'_>) -> AuthResult<Option<ReadPass>> {
-        let has_publish_rules =
-            self.permissions.grants().is_none() && self.permissions.restricts_publishing();
+        let has_publish_rules = has_publish_rules(self.permissions);
         if has_publish_rules {
             self.check_put_in_domain(attempt)?;
             self.check_headers(attempt.subject, attempt.headers)?;

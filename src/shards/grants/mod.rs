@@ -62,7 +62,7 @@ use trunkline_routing::auth::{GrantLookupResult, LookupTarget, Permissions, Scop
 
 pub use asset_info::{AssetInfoCache, has_message, parse_first_stream, parse_lookup_result};
 pub use domains::{AckRoute, api_prefix, without_domain};
-pub use effects::{EffectCheck, ReadPass, names_destination, put_in_domain};
+pub use effects::{EffectCheck, ReadPass, has_publish_rules, names_destination, put_in_domain};
 pub use explanation::explain;
 pub use imports::jetstream_aliases;
 pub use listing::Listing;

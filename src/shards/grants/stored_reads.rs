@@ -412,6 +412,7 @@ impl<'a> EffectCheck<'a> {
 }
 
 /// The subjects that a get selects. Empty if it may select any, or if a server might ignore them.
+/// `Authorizer::authorize_get` makes the same distinction for a narrowed grant.
 fn filters_of_get(request: &MessageRequest, kind: Kind) -> Vec<&str> {
     match (&*request.last, &*request.next, &request.multi_last[..]) {
         ("", "", subjects) if kind == Kind::DirectGet => {

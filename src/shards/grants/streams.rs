@@ -82,6 +82,7 @@ impl<'a> Authorizer<'a> {
 
     /// Authorizes a get. With a narrowed grant, the request must set exactly one of the fields that
     /// select subjects, and that field must be one that no server ignores.
+    /// `stored_reads::filters_of_get` makes the same distinction for `subscribe.deny`.
     pub(super) fn authorize_get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> AuthResult {
         let scope = self.readable_scope(call.stream);
         if scope.is_unrestricted {

@@ -11,8 +11,8 @@
 //!   request is rejected.
 
 use crate::grants::{
-    AckRoute, PassCache, PublishAttempt, has_rollup_or_schedule, is_plain_envelope,
-    names_destination, put_in_domain,
+    AckRoute, PassCache, PublishAttempt, has_publish_rules, has_rollup_or_schedule,
+    is_plain_envelope, names_destination, put_in_domain,
 };
 use hashbrown::HashMap;
 use std::sync::Arc;
@@ -43,8 +43,7 @@ pub(super) struct PermissionCache {
     responses: Option<ResponsePermissions>,
     /// The cost of permission checks, in budget steps, that has not been charged yet.
     uncharged_steps: usize,
-    /// Whether the client has no grants, and `publish` restricts it. Grants have their own rules
-    /// for reply subjects and headers.
+    /// Caches [`has_publish_rules`].
     has_publish_rules: bool,
     /// The start of reply subjects that are known to be allowed, with its final dot.
     pub(super) reply_stem: Vec<u8>,
@@ -122,7 +121,7 @@ impl PermissionCache {
         });
 
         PermissionCache {
-            has_publish_rules: grants.is_none() && permissions.restricts_publishing(),
+            has_publish_rules: has_publish_rules(&permissions),
             reply_stem: Vec::new(),
             jetstream_aliases: Vec::new(),
             read_passes: PassCache::default(),

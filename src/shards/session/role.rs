@@ -237,7 +237,8 @@ pub struct Requests {
     pub send_queue_probes: Vec<ConnectionId>,
     /// The requests of MQTT clients to their session stores.
     pub uplinks: Uplinks,
-    /// Other sessions to close.
+    /// Other sessions to close. The shard closes them only after it has handled an entry of
+    /// `changed`, so the requester must add itself there too.
     pub to_close: Vec<(ConnectionId, CloseReason)>,
     /// The slots whose owners have a new deadline, a new account, or more work than the budget
     /// allowed.

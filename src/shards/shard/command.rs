@@ -139,6 +139,8 @@ impl Shard {
             && let Some(account) = common.settings.accounts.get(client.account())
             && account.excess_clients() > 0
         {
+            // The text and the key are those of `ConnectedUser::reject_over_account_limit`, so that
+            // both share one rate limit.
             let text = "maximum account active connections exceeded";
             let key = format!("{text} - Account:{}", account.name);
             let log = &mut common.log;

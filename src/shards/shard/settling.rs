@@ -15,6 +15,7 @@ impl Shard {
         }
     }
 
+    /// Whether [`Shard::settle_all`] has work. Each of its steps needs a condition here.
     fn is_unsettled(&self) -> bool {
         let router = &self.common.router;
         let requests = &self.common.requests;

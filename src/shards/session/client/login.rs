@@ -129,7 +129,7 @@ impl Client {
             options.jwt = Secret::default();
         }
 
-        let dialect = if options.headers && context.settings.headers {
+        let dialect = if self.user.supports_headers(context.settings) {
             Dialect::Hmsg
         } else {
             Dialect::Msg
@@ -537,7 +537,7 @@ impl Client {
             let reason = CloseReason::BadClientProtocolVersion;
             return Err(self.user.reject_options(reason, context));
         }
-        if options.no_responders && !(options.headers && context.settings.headers) {
+        if options.no_responders && !self.user.supports_headers(context.settings) {
             let reason = CloseReason::NoRespondersRequiresHeaders;
             return Err(self.user.reject_options(reason, context));
         }

@@ -287,7 +287,7 @@ impl Client {
                 None => context.settings.control_line_max,
             },
             payload: rules.payload_max,
-            headers: self.user.profile.options.headers && context.settings.headers,
+            headers: self.user.supports_headers(context.settings),
         }
     }
 

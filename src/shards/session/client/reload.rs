@@ -105,17 +105,12 @@ impl Client {
             return Err(self.close_revoked("the user was removed"));
         }
 
-        let old_identity = std::mem::replace(&mut self.user.profile.identity, identity);
+        let old = std::mem::replace(&mut self.user.profile.identity, identity);
         self.login.expiry = self.user.login_expiry(context);
         context.requests.changed.push(self.user.endpoint.id);
 
         let permissions = self.user.profile.identity.permissions.clone();
-        let is_same = match (&old_identity.permissions, &permissions) {
-            (None, None) => true,
-            (Some(old_identity), Some(new)) => Arc::ptr_eq(old_identity, new),
-            _ => false,
-        };
-        if is_same {
+        if old.permissions.as_ref().map(Arc::as_ptr) == permissions.as_ref().map(Arc::as_ptr) {
             return Ok(());
         }
 

@@ -175,7 +175,7 @@ pub(super) fn may_request_trace(rules: &SessionLimits, messages: &impl Messages)
 }
 
 #[inline(always)]
-fn has_mqtt_headers(message: &Message<'_>) -> bool {
+pub(super) fn has_mqtt_headers(message: &Message<'_>) -> bool {
     memchr::memmem::find(message.headers(), b"Nmqtt-").is_some()
 }
 

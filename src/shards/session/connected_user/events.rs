@@ -32,6 +32,12 @@ struct DisconnectCause<'a> {
     slow_consumer: Option<&'a SlowConsumer>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AccountChange {
+    Joined,
+    Left,
+}
+
 /// Reports that the client was admitted.
 pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) {
     let account = context.settings.accounts.name(user.account());
@@ -102,7 +108,7 @@ pub(super) fn report_rejected_in_account(
 /// Reports that a client joined or left an account. nats-server reports no counts for `$G`.
 pub(super) fn report_account_change(
     user: &ConnectedUser,
-    has_joined: bool,
+    change: AccountChange,
     context: &mut Context<'_>,
 ) {
     let account = user.account();
@@ -113,7 +119,7 @@ pub(super) fn report_account_change(
     let has_subscribers = has_count_subscriber(account, context);
     context.requests.account_changes.push(ConnectionChange {
         account,
-        has_joined,
+        has_joined: change == AccountChange::Joined,
         is_leaf: user.member.is_leaf,
         has_subscribers,
     });

@@ -416,7 +416,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> bool {
         let slot = self.endpoint.id.slot;
-        let supports_headers = self.profile.options.headers && context.settings.headers;
+        let supports_headers = self.supports_headers(context.settings);
         let headers = if supports_headers { headers } else { &[] };
         if reply.is_empty() || headers.is_empty() && body.is_empty() {
             return false;

@@ -4,11 +4,10 @@
 //! The order of checks, and the handling of messages that cannot be traced, match nats-server
 //! (`msgtrace.go`).
 
-use super::{ConnectedUser, classify};
+use super::ConnectedUser;
 use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_base::budget::cost;
-use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::subject::{is_publishable, user_inbox};
 use trunkline_protocols::protocol::headers;
@@ -19,7 +18,8 @@ use trunkline_routing::tracing::{Connection, TracedMessage};
 
 /// What to do with a message that may ask for a trace.
 enum TraceAction {
-    /// There is no valid trace request, so deliver the message unchanged.
+    /// There is no valid trace request, so deliver the message untraced. If another server could
+    /// still find a destination in it, this is treated like `DisableTracing`.
     Deliver,
     /// Deliver the message with a header that prevents other servers from tracing it.
     DisableTracing,
@@ -28,12 +28,6 @@ enum TraceAction {
 }
 
 impl ConnectedUser {
-    /// Whether a message of the uniform batch may ask to be traced.
-    #[inline]
-    pub(super) fn may_request_trace(&self, uniform: &UniformBatch<'_>) -> bool {
-        classify::may_request_trace(&self.member.rules, uniform)
-    }
-
     /// Publishes messages one by one, and traces those that ask for it.
     #[cold]
     #[inline(never)]
@@ -176,14 +170,16 @@ impl ConnectedUser {
         let destination = match &request.destination {
             Some(destination) => destination.clone(),
             None if may_be_traced_elsewhere(block, context) => return TraceAction::DisableTracing,
-            None => match account_trace_destination(account, context) {
-                None => return TraceAction::Deliver,
-                Some(AccountTrace {
-                    destination,
-                    is_sampled: true,
-                }) => destination,
-                Some(_) => return TraceAction::DisableTracing,
-            },
+            None => {
+                let config = context.settings.accounts.get(account);
+                let Some(trace) = config.and_then(|config| config.message_trace.as_ref()) else {
+                    return TraceAction::Deliver;
+                };
+                if !draw_sample(trace.sampling, context) {
+                    return TraceAction::DisableTracing;
+                }
+                trace.destination.clone().into_bytes()
+            }
         };
 
         if !is_publishable(&destination) {
@@ -250,24 +246,8 @@ fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
     context.settings.options.has_peers() && headers::has(block, DESTINATION)
 }
 
-/// An account's destination for messages with a trace context.
-struct AccountTrace {
-    destination: Vec<u8>,
-    /// Whether the current message was drawn for tracing.
-    is_sampled: bool,
-}
-
-fn account_trace_destination(
-    account: AccountId,
-    context: &mut Context<'_>,
-) -> Option<AccountTrace> {
-    let account = context.settings.accounts.get(account)?;
-    let trace = account.message_trace.as_ref()?;
+/// Draws whether to trace a message with a trace context, at its account's sampling rate.
+fn draw_sample(percent: u8, context: &mut Context<'_>) -> bool {
     // Match nats-server, which draws from 0 to 99 and compares with "less or equal".
-    let is_sampled =
-        trace.sampling >= 100 || context.router.random_below(100) <= u32::from(trace.sampling);
-    Some(AccountTrace {
-        destination: trace.destination.clone().into_bytes(),
-        is_sampled,
-    })
+    percent >= 100 || context.router.random_below(100) <= u32::from(percent)
 }

@@ -23,6 +23,7 @@ use super::profile::Profile;
 use super::role::{CloseInfo, Context, Handled};
 use super::settings::Settings;
 use super::status::ServerStatus;
+use events::AccountChange;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::cost;
@@ -61,6 +62,12 @@ impl ConnectedUser {
 
     pub(super) fn account(&self) -> AccountId {
         self.member.rules.account
+    }
+
+    /// Whether both the client and the server have enabled headers.
+    #[inline]
+    pub(super) fn supports_headers(&self, settings: &Settings) -> bool {
+        self.profile.options.headers && settings.headers
     }
 
     pub(super) fn log_error(&self, text: &str, context: &mut Context<'_>) {
@@ -153,15 +160,14 @@ impl ConnectedUser {
         }
         self.reserve_stamp_bytes(context.settings);
         if self.member.is_counted {
-            // `true` reports a join, and `false` a departure.
-            events::report_account_change(self, true, context);
+            events::report_account_change(self, AccountChange::Joined, context);
         }
         Ok(())
     }
 
     fn leave_account(&mut self, context: &mut Context<'_>) {
         if self.member.leave(context.settings) {
-            events::report_account_change(self, false, context);
+            events::report_account_change(self, AccountChange::Left, context);
         }
     }
 
@@ -173,7 +179,7 @@ impl ConnectedUser {
             && context.settings.options.trust().is_some()
             && !self.member.is_leaf;
         if !is_evicted_by_system && self.member.leave_if_over_limit(context.settings) {
-            events::report_account_change(self, false, context);
+            events::report_account_change(self, AccountChange::Left, context);
             return Err(self.reject_over_account_limit(context));
         }
 

@@ -2,6 +2,7 @@
 //! subject, and must only get allowed messages. *Hot path* of MQTT.
 
 use super::ConnectedUser;
+use super::classify::{has_mqtt_headers, may_request_trace};
 use crate::grants::PublishAttempt;
 use crate::session::failures;
 use crate::session::reserved_subjects::is_for_session_stores;
@@ -14,7 +15,7 @@ use trunkline_base::subject::{
 use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::envelope;
-use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
+use trunkline_protocols::protocol::reply::{self, ErrorReply};
 use trunkline_protocols::protocol::route::marks::may_be_marked;
 use trunkline_routing::router::Sender;
 use trunkline_routing::services::is_server_request;
@@ -90,8 +91,7 @@ impl ConnectedUser {
             return Ok(subject);
         }
 
-        let text = format!("Publish Violation - Subject {}", quoted(&subject));
-        self.endpoint.log_rate_limited(&text, context);
+        self.log_publish_violation(&subject, context);
         self.endpoint
             .send_error(&ErrorReply::PublishRejected(&subject), context);
         Err(PublishBlocked::Forbidden)
@@ -125,10 +125,8 @@ impl ConnectedUser {
         uniform: &UniformBatch<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let has_mqtt_headers = |single: UniformBatch<'_>| {
-            memchr::memmem::find(single.first.headers(), b"Nmqtt-").is_some()
-        };
-        if !uniform.iter_single().any(has_mqtt_headers) {
+        let mut singles = uniform.iter_single();
+        if !singles.any(|single| has_mqtt_headers(&single.first)) {
             return false;
         }
 
@@ -162,7 +160,7 @@ impl ConnectedUser {
 
         let subject = message.subject;
         if !envelope::requests_storage(headers)
-            || self.may_request_trace(uniform)
+            || may_request_trace(&self.member.rules, uniform)
             || NOT_FOR_STORE
                 .iter()
                 .any(|prefix| subject.starts_with(prefix))

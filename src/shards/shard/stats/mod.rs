@@ -359,7 +359,8 @@ pub enum SortKey {
 }
 
 impl SortKey {
-    /// Extracts the sort key from a connection's record.
+    /// Extracts the sort key from a connection's record. It must agree with
+    /// `StatsView::sort_value`.
     pub fn extract(self, record: &ConnectionRecord) -> u64 {
         match self {
             SortKey::Number => record.number.0,
@@ -649,6 +650,7 @@ impl<'a> StatsView<'a> {
         }
     }
 
+    /// Like [`SortKey::extract`], without the cost of building a record for every connection.
     fn sort_value(&self, client: ClientView<'_>, sort_key: SortKey) -> u64 {
         let outboxes = &self.common.router.outboxes;
         let slot = client.id().slot;
