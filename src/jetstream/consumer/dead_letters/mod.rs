@@ -223,11 +223,13 @@ impl Consumer {
         queue: &DeadLetters,
         log: &mut Log,
     ) -> Result<Option<DeadLetter>, RunState> {
-        let (Some(cause), Some(entry), Some(subject)) = (
-            queue.cause_of(sequence),
-            self.progress.pending().get(sequence),
-            dead_letter_subject(&self.config),
-        ) else {
+        let Some(cause) = queue.cause_of(sequence) else {
+            return Ok(None);
+        };
+        let Some(entry) = self.progress.pending().get(sequence) else {
+            return Ok(None);
+        };
+        let Some(subject) = dead_letter_subject(&self.config) else {
             return Ok(None);
         };
 
