@@ -394,9 +394,9 @@ impl SpaceClaim {
     /// space. The followers that a group needs therefore continue, and receive the acks and the
     /// purge that follow the last messages.
     ///
-    /// A voter never comes back if `is_lost` holds for its server, or if that server is not in
-    /// `wanted`. Only this member can end the wait for such a voter, so it continues as far as its
-    /// disk allows.
+    /// This member also continues, as far as its disk allows, in two other cases: the majority
+    /// without it would include a voter for whose server `is_lost` holds, or the group `wanted` has
+    /// no more members than there are voters, and needs this one for its majority.
     pub fn must_enforce_limit(
         &self,
         me: Peer,

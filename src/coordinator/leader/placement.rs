@@ -163,8 +163,8 @@ impl Candidate<'_> {
         self.info.is_up && !self.info.is_leaving && !self.is_stalled
     }
 
-    /// Whether [`choose`] would add this server to `others`. Fast enough to be called for many
-    /// streams.
+    /// Whether this server may join `others`, by a subset of the rules of [`choose`] that is fast
+    /// enough for many streams. It omits the server's state, claimed bytes and asset memory.
     pub(super) fn can_join<'o>(
         &self,
         config: &StreamConfig,

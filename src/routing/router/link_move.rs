@@ -11,7 +11,8 @@
 //!   its own order. So both record the *names* (pattern and queue group) that changed, and the new
 //!   shard sends their weights (subscription counts) again afterwards. The new shard withdraws a
 //!   name in only two cases: it has seen the removal itself, or the old shard has not sent the
-//!   withdrawal yet. Otherwise the old shard may simply have seen an addition first.
+//!   withdrawal yet. Otherwise the old shard may simply have seen an addition first. A spoke's
+//!   reply routes and a leaf node's implicit interest are exceptions, and may always be withdrawn.
 //! - **The interest tables** do not change, because they do not store a link's location.
 //!
 //! Invariant: a link's interest does not change until all shards have processed its [`Migration`].

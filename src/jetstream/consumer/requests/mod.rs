@@ -408,9 +408,9 @@ impl Requests {
     /// final status.
     ///
     /// `size` is the message's size as the client sees it. `budget` is the number of requests that
-    /// [`round`] repeats these checks once for a whole batch.
-    ///
     /// this slice may still examine. Once it is used up, the search continues in the next slice.
+    ///
+    /// [`round`] repeats these checks once for a whole batch.
     pub(super) fn choose(
         &mut self,
         size: i64,
