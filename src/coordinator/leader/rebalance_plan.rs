@@ -22,7 +22,7 @@ pub(super) struct Plan {
     pub(super) uneven: BTreeSet<Peer>,
 }
 
-/// What a server holds now, and after the steps.
+/// A server's load before and after the plan's steps.
 #[derive(Debug)]
 pub(super) struct PlannedServer {
     pub(super) peer: Peer,

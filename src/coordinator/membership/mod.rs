@@ -101,7 +101,7 @@ pub(super) struct CatalogChanges {
     pub(super) has_new_leader: bool,
 }
 
-/// What the other servers' heartbeats and links show about the clusters that exist.
+/// The existing clusters, according to the other servers' heartbeats and links.
 struct Surroundings {
     /// The newest established group of this server's cluster, or of any cluster if it has none.
     newest: Option<GroupId>,

@@ -53,7 +53,7 @@ pub trait CatalogView {
     fn is_ready_for_update(&mut self, config: &StreamConfig) -> Result<bool, ApiError>;
 }
 
-/// What to do about a request that has passed its checks. The stream is the one that the request
+/// The action for a request that has passed its checks. It applies to the stream that the request
 /// names.
 #[derive(Debug)]
 pub enum Decision {

@@ -450,7 +450,7 @@ impl StreamHost {
         self.context.scheduler.file_ops.pop_front()
     }
 
-    /// What a log's commit batches may be acknowledged from. Within that, the write-ahead log
+    /// The deferral that a log's commit batches allow. Within that, the write-ahead log
     /// chooses each batch's route (`AckRoute` in `wal/write_behind.rs`).
     #[inline]
     pub(super) fn deferral(&self, log: LogId) -> Deferral {

@@ -42,7 +42,7 @@ pub(crate) struct Side {
     consumer_history: RefCell<BTreeMap<String, ConsumerHistory>>,
 }
 
-/// What earlier consumer lists of one stream have shown.
+/// A summary of one stream's earlier consumer lists.
 #[derive(Clone, Default)]
 struct ConsumerHistory {
     /// The ephemeral consumers last seen, which are not migrated.

@@ -22,12 +22,12 @@ use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::reply::no_responders_subject;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
-/// What became of a response.
+/// The outcome of routing a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     /// The requester received it, or it was counted as a JetStream rejection.
     Accepted,
-    /// It was dropped, because too much is blocked on full lanes.
+    /// The response was dropped, because too much is blocked on full lanes.
     Congested,
     /// No request or no subscriber awaited it.
     NoInterest,

@@ -18,7 +18,7 @@ pub(super) struct Scheduler {
     pub(super) timers: Timers,
     /// Paused publishers, sorted by the end of their pause. Some may already have been resumed.
     paused: VecDeque<Paused>,
-    /// Those that are *behind*, oldest first: they have more work, and only lack budget for it.
+    /// Sessions and parts that have more work but ran out of budget, oldest first.
     behind: VecDeque<ConnectionId>,
 }
 

@@ -34,7 +34,7 @@ pub(in crate::consumer) enum Timer {
     Until(i64),
 }
 
-/// What a pending message is waiting for.
+/// The queue of a pending message, named after the event that the message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitQueue {
     /// The ack of its first delivery, after being evicted from the ring.

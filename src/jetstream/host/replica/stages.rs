@@ -444,7 +444,7 @@ impl StreamReplica {
             .publish_leader_events(name, consumers, &cluster, true, clients);
     }
 
-    /// What the meta leader needs to know to choose a founder. `None` while the stream's files are
+    /// The status from which the meta leader chooses a founder. `None` while the stream's files are
     /// being read or rolled back.
     fn leaderless_status(&self, view: &mut StreamView<'_>) -> Option<ReplicaStatus> {
         let mut status = match &self.stage {

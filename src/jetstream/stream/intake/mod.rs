@@ -297,8 +297,8 @@ impl Intake<'_> {
     /// Like [`Intake::accept_transformed`], for a mirrored message, which keeps the timestamp that
     /// it has in its origin.
     ///
-    /// That timestamp stands in for the wall clock during the whole call. It is thus also the time
-    /// of the checks, and of the removals that the message causes.
+    /// `origin_time` replaces the wall clock during the whole call, so it is also the time of the
+    /// checks, and of the removals that the message causes.
     #[inline]
     pub(super) fn accept_mirrored(
         &mut self,

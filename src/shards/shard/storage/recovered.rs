@@ -46,7 +46,7 @@ enum Adoption {
     Hosted(ClaimStatus),
     /// The stream does not run, for this reason. Its files are kept.
     NotLoaded(&'static str),
-    /// It is unhosted, and has no files. The stream's part with the files is `NotLoaded`, so that
+    /// An unhosted part of a stream, without files. The part with the files is `NotLoaded`, so that
     /// the stream is reported once.
     WaitingWithoutFiles,
 }

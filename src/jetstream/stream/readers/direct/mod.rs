@@ -55,7 +55,7 @@ struct SendProgress {
     last: Sequence,
 }
 
-/// What the headers of a message in a batch report about that batch.
+/// A message's position in its batch, as its headers report it.
 #[derive(Clone, Copy)]
 struct BatchPosition {
     /// The number of matching messages after this one.
