@@ -21,7 +21,7 @@ pub(in crate::stream) struct AtomicBatches {
     open: BTreeMap<Box<[u8]>, Batch>,
     /// The total size of the buffered messages.
     bytes: usize,
-    /// No batch times out before this time.
+    /// No batch times out before this time. `FastBatches` tracks its timeouts in the same way.
     next_timeout: u64,
     /// Abandoned batches whose advisories have not been sent yet.
     abandoned: VecDeque<(String, AbandonReason)>,

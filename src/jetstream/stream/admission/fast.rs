@@ -35,7 +35,7 @@ use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as 
 #[derive(Debug, Default)]
 pub(in crate::stream) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
-    /// No batch times out before this time.
+    /// No batch times out before this time. `AtomicBatches` tracks its timeouts in the same way.
     next_timeout: u64,
     /// The IDs of the batches that have changed or ended since they were last saved.
     unsaved: Vec<Box<[u8]>>,

@@ -128,6 +128,20 @@ pub(super) enum NotAccepted {
     NeedsRead,
 }
 
+/// Selects between the two orders in which nats-server checks a message outside a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CheckOrder {
+    Standard,
+    /// For a client's publish to a replicated stream. It differs from the standard order as
+    /// follows:
+    /// - A duplicate is detected first. A publish that is retried after a failover then learns that
+    ///   it was stored, even though its expected sequence is stale.
+    /// - A counter's missing increment is detected next.
+    /// - The size is not checked again after adding headers, except for a counter.
+    /// - The expected last ID is checked last.
+    Replicated,
+}
+
 /// Maximum number of tokens in a stored subject. Each token may need a 64-byte node in the subject
 /// index. nats-server has no limit.
 pub(super) const STORED_TOKENS_MAX: usize = 256;
@@ -293,21 +307,28 @@ impl Admission {
         };
         context.check_size(headers_len + message.payload.len())?;
 
-        // For replicated streams, nats-server checks in a different order. It checks for duplicates
-        // first. A publish that is retried after a failover then learns that it was stored, even
-        // though its expected sequence is stale.
-        let has_replicas = origin.is_client() && context.config.num_replicas > 1;
+        let order = if origin.is_client() && context.config.num_replicas > 1 {
+            CheckOrder::Replicated
+        } else {
+            CheckOrder::Standard
+        };
+
+        // Check the headers. Only clients' messages need the full checks, and a mirror also stores
+        // duplicates.
         let mut has_schedule = false;
         let mut rollup = None;
         if !message.headers.is_empty() {
             let checks = context.checks(message, publish_headers);
             let original = self.find_duplicate(context, publish_headers);
-            let lacks_increment =
-                context.config.allow_msg_counter && !publish_headers.has(HeaderName::Increment);
-            if has_replicas && (original.is_some() || lacks_increment) {
-                checks.check_features()?;
-                let original_seq = original.ok_or(errors::MESSAGE_INCR_MISSING)?;
-                return Ok(Verdict::Duplicate(original_seq));
+            if order == CheckOrder::Replicated {
+                if let Some(original_seq) = original {
+                    checks.check_features()?;
+                    return Ok(Verdict::Duplicate(original_seq));
+                }
+                if context.config.allow_msg_counter && !publish_headers.has(HeaderName::Increment) {
+                    checks.check_features()?;
+                    return Err(errors::MESSAGE_INCR_MISSING.into());
+                }
             }
 
             has_schedule = origin.is_client() && checks.check()?;
@@ -316,7 +337,7 @@ impl Admission {
             {
                 return Ok(Verdict::Duplicate(original_seq));
             }
-            if !has_replicas {
+            if order == CheckOrder::Standard {
                 self.check_last_id(context, publish_headers)?;
             }
             rollup = checks.check_rollup(origin)?;
@@ -340,30 +361,15 @@ impl Admission {
         }
 
         let new_message = checked.message();
-        // For replicated streams, the header added to a scheduled message does not count.
-        if !has_replicas || context.config.allow_msg_counter {
+        if order == CheckOrder::Standard || context.config.allow_msg_counter {
             context.check_stored_size(&new_message)?;
         }
         if new_message.headers.len() > HEADERS_BYTES_MAX {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM.into());
         }
 
-        // Check that the server, the account and the stream have capacity for it.
-        let arrival = checked.arrival(context.storage());
-        context.admit(arrival.as_slice())?;
-        if let Some(arrival) = arrival {
-            if checked.lifetime.is_none() {
-                return Err(errors::MESSAGE_TTL_INVALID.into());
-            }
-            let limits = Limits::new(context.config, context.damage);
-            if let Some(text) =
-                limits.rejection_reason(context.log, subject, arrival.bytes, rollup.is_some())?
-            {
-                return Err(errors::STREAM_STORE_FAILED.with(text).into());
-            }
-        }
-
-        if has_replicas {
+        context.check_capacity(&checked, rollup)?;
+        if order == CheckOrder::Replicated {
             self.check_last_id(context, publish_headers)?;
         }
         Ok(Verdict::Store(checked))
@@ -543,6 +549,31 @@ impl<'a> AdmissionContext<'a> {
 
         self.admit(arrival.as_slice())?;
         Ok(self.check_size(message.headers.len() + message.payload.len())?)
+    }
+
+    /// Checks that the server, the account and the stream have capacity for a message. An invalid
+    /// TTL is rejected between the last two. `header_rollup` differs from `checked.rollup` in that
+    /// it omits the rollup that a schedule implies.
+    #[inline]
+    fn check_capacity(
+        &self,
+        checked: &CheckedMessage<'_>,
+        header_rollup: Option<Rollup>,
+    ) -> Result<(), NotAccepted> {
+        let arrival = checked.arrival(self.storage());
+        self.admit(arrival.as_slice())?;
+        let Some(Arrival { subject, bytes, .. }) = arrival else {
+            return Ok(());
+        };
+        if checked.lifetime.is_none() {
+            return Err(errors::MESSAGE_TTL_INVALID.into());
+        }
+
+        let limits = Limits::new(self.config, self.damage);
+        match limits.rejection_reason(self.log, subject, bytes, header_rollup.is_some())? {
+            Some(text) => Err(errors::STREAM_STORE_FAILED.with(text).into()),
+            None => Ok(()),
+        }
     }
 
     fn checks(
