@@ -512,7 +512,7 @@ impl Keys {
 
         if backlog.needs_refill(max_cached) && !backlog.is_refilling {
             backlog.is_refilling = true;
-            self.search.queue_refill(slot);
+            self.search.refill_queue.push_back(slot);
         }
 
         // Queue the change for the next progress record.

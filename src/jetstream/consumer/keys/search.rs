@@ -21,7 +21,7 @@ pub(super) struct Search {
     /// The sequence at which the count continues.
     count_position: Option<Sequence>,
     /// The queue of keys waiting for a refill.
-    refill_queue: VecDeque<u32>,
+    pub(super) refill_queue: VecDeque<u32>,
     refill: Option<Refill>,
     scan_count: u64,
 }
@@ -36,14 +36,19 @@ struct Refill {
     end: Sequence,
 }
 
+/// Selects what [`Keys::scan_range`] does with each message that it finds.
+#[derive(Clone, Copy, Debug)]
+enum ScanPurpose {
+    Count,
+    /// The scan ends early once the key in `target_slot` can cache no more sequences.
+    Refill {
+        target_slot: u32,
+        scan: Scan,
+    },
+}
+
 /// Maximum number of sequences that one refill scans for its key.
 const MAX_REFILL_SPAN: u64 = if cfg!(test) { 8 } else { 1 << 18 };
-
-impl Search {
-    pub(super) fn queue_refill(&mut self, slot: u32) {
-        self.refill_queue.push_back(slot);
-    }
-}
 
 impl Keys {
     /// Whether all keys and their counts are known. Nothing is delivered until then.
@@ -80,7 +85,7 @@ impl Keys {
         self.cached_count = 0;
         self.search.count_position = None;
         if let Some(refill) = self.search.refill.take() {
-            self.search.queue_refill(refill.slot);
+            self.search.refill_queue.push_back(refill.slot);
         }
 
         for slot in self.slots_with_backlog() {
@@ -129,18 +134,7 @@ impl Keys {
         let Some(mut next) = self.search.count_position else {
             return RunState::Idle;
         };
-        let on_match = |keys: &mut Keys, slot: u32, sequence: Sequence, subject: SubjectId| {
-            // Within the last-per-subject range, only a subject's last message counts.
-            if let Some(backlog) = &keys.entries[slot].backlog
-                && backlog.is_uncounted(sequence)
-                && (sequence >= keys.last_per_subject_end
-                    || log.subject_state(subject).map(|state| state.last) == Some(sequence))
-            {
-                keys.defer(slot, sequence);
-            }
-            true
-        };
-        let state = self.scan_range(&mut next, cursor, filter, log, on_match);
+        let state = self.scan_range(&mut next, cursor, filter, log, ScanPurpose::Count);
         if state != RunState::Idle {
             self.search.count_position = Some(next);
             return state;
@@ -152,6 +146,18 @@ impl Keys {
             self.reindex(slot);
         }
         RunState::Idle
+    }
+
+    /// Adds a message to its key's backlog, if it belongs there and is not counted yet.
+    fn count_found(&mut self, slot: u32, sequence: Sequence, subject: SubjectId, log: &Log) {
+        // Within the last-per-subject range, only a subject's last message counts.
+        if let Some(backlog) = &self.entries[slot].backlog
+            && backlog.is_uncounted(sequence)
+            && (sequence >= self.last_per_subject_end
+                || log.subject_state(subject).map(|state| state.last) == Some(sequence))
+        {
+            self.defer(slot, sequence);
+        }
     }
 
     /// Does one slice of refill work.
@@ -167,17 +173,8 @@ impl Keys {
             let scan = refill.scan;
             let end = refill.end.min(cursor);
             if self.can_refill(target_slot, scan) {
-                let on_match = |keys: &mut Keys, slot: u32, sequence: Sequence, _: SubjectId| {
-                    let max_cached = keys.max_cached();
-                    if let Some(backlog) = &mut keys.entries[slot].backlog
-                        && backlog.handle_found(sequence, scan, max_cached)
-                    {
-                        keys.cached_count += 1;
-                        keys.reindex(slot);
-                    }
-                    slot != target_slot || keys.can_refill(target_slot, scan)
-                };
-                let state = self.scan_range(&mut refill.next, end, filter, log, on_match);
+                let purpose = ScanPurpose::Refill { target_slot, scan };
+                let state = self.scan_range(&mut refill.next, end, filter, log, purpose);
                 if state != RunState::Idle {
                     self.search.refill = Some(refill);
                     return state;
@@ -192,11 +189,23 @@ impl Keys {
         RunState::Idle
     }
 
+    /// Caches a message's sequence, if it is the next one that its key's backlog needs.
+    fn cache_found(&mut self, slot: u32, sequence: Sequence, scan: Scan) {
+        let max_cached = self.max_cached();
+        if let Some(backlog) = &mut self.entries[slot].backlog
+            && backlog.handle_found(sequence, scan, max_cached)
+        {
+            self.cached_count += 1;
+            self.reindex(slot);
+        }
+    }
+
     fn can_refill(&self, slot: u32, scan: Scan) -> bool {
         let backlog = self.entries.get(slot).and_then(|key| key.backlog.as_ref());
         backlog.is_some_and(|backlog| backlog.can_refill_from(scan))
     }
 
+    /// Starts a refill for the first queued key that still needs one.
     fn start_refill(&mut self, log: &Log) -> Option<Refill> {
         let max_cached = self.max_cached();
         loop {
@@ -224,6 +233,7 @@ impl Keys {
         }
     }
 
+    /// Records how far a refill has scanned. If its key needs more, `reindex` queues it again.
     fn finish_refill(&mut self, refill: Refill, cursor: Sequence) {
         let key = self.entries.get_mut(refill.slot);
         let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
@@ -240,16 +250,15 @@ impl Keys {
         self.reindex(refill.slot);
     }
 
-    /// Calls `on_match` with the key's slot for each matching message in `next..end` whose key is
-    /// busy. Stops after one slice, or when `on_match` returns `false`. Returns [`RunState::Idle`]
-    /// when finished.
+    /// Scans `next..end` for messages that match the filter and whose key is busy, and advances
+    /// `next`. Stops after one slice. Returns [`RunState::Idle`] when the scan has ended.
     fn scan_range(
         &mut self,
         next: &mut Sequence,
         end: Sequence,
         filter: &Filter,
         log: &Log,
-        mut on_match: impl FnMut(&mut Keys, u32, Sequence, SubjectId) -> bool,
+        purpose: ScanPurpose,
     ) -> RunState {
         if *next >= end {
             return RunState::Idle;
@@ -279,8 +288,17 @@ impl Keys {
             last_lookup = Some((subject_id, slot));
 
             *next = sequence + 1;
-            if slot.is_some_and(|slot| !on_match(self, slot, sequence, subject_id)) {
-                return RunState::Idle;
+            let Some(slot) = slot else {
+                continue;
+            };
+            match purpose {
+                ScanPurpose::Count => self.count_found(slot, sequence, subject_id, log),
+                ScanPurpose::Refill { target_slot, scan } => {
+                    self.cache_found(slot, sequence, scan);
+                    if slot == target_slot && !self.can_refill(slot, scan) {
+                        return RunState::Idle;
+                    }
+                }
             }
         }
 
