@@ -311,8 +311,7 @@ impl Consumer {
         };
         let cursor = Cursor::new(filter_of(&config), policy, start, log);
 
-        let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
-        consumer.init_replay(log);
+        let mut consumer = Consumer::with_cursor(name, config, stream, cursor, log, time);
         consumer.progress.request_full_record(time.now);
         consumer.progress.start_before(consumer.cursor.next());
         consumer
@@ -334,8 +333,7 @@ impl Consumer {
             positions.next,
             positions.lasts_end,
         );
-        let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
-        consumer.init_replay(log);
+        let mut consumer = Consumer::with_cursor(name, config, stream, cursor, log, time);
         consumer.restore(state, log, time.now);
         consumer
     }
@@ -345,6 +343,7 @@ impl Consumer {
         config: ConsumerConfig,
         stream: &ParentStream<'_>,
         cursor: Cursor,
+        log: &Log,
         time: Moment,
     ) -> Consumer {
         let mode = if config.is_push() {
@@ -388,14 +387,12 @@ impl Consumer {
             not_before: None,
         };
         consumer.apply_config(config, time);
-        consumer
-    }
 
-    /// Applies the replay policy, which only paces the messages that are already stored.
-    fn init_replay(&mut self, log: &Log) {
-        if self.config.replay_policy == ReplayPolicy::Original {
-            self.replay = Replay::until(log.state().last + 1);
+        // The replay policy only paces the messages that are already stored.
+        if consumer.config.replay_policy == ReplayPolicy::Original {
+            consumer.replay = Replay::until(log.state().last + 1);
         }
+        consumer
     }
 
     /// Resolves the start position and counts the messages. Returns [`RunState::Idle`] once both

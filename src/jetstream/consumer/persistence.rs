@@ -13,10 +13,8 @@ impl Consumer {
     /// the log is about to write anyway.
     pub fn save_deadline(&self) -> Option<MonoTime> {
         let progress_due = self.progress.record_due(&self.cursor);
-        match self.progress.ledger().save_due() {
-            None => progress_due,
-            Some(due) => Some(due.min(progress_due.unwrap_or(due))),
-        }
+        let ledger_due = self.progress.ledger().save_due();
+        [progress_due, ledger_due].into_iter().flatten().min()
     }
 
     /// Encodes the full state as one record, so that the log can discard the earlier records.
