@@ -64,50 +64,43 @@ pub(super) struct ReplicaSize {
     pub(super) assets: u64,
 }
 
-/// The reasons why servers were skipped, across all clusters that were tried.
-#[derive(Debug, Default)]
-struct SkipReasons<'a> {
-    reasons: BTreeSet<SkipReason>,
-    unmet_tags: BTreeSet<&'a String>,
-}
-
-/// Ordered as in the error text.
+/// Why a server does not get a replica. Ordered as in the error text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum SkipReason {
+enum SkipReason<'a> {
     Offline,
     Excluded,
     NoSpace,
     TagNotUnique,
     AtReplicaLimit,
+    /// The first placement tag that the server does not satisfy.
+    UnmetTag(&'a str),
 }
 
-impl SkipReasons<'_> {
-    /// Lists the reasons in nats-server's words.
-    fn to_error(&self) -> ApiError {
-        let mut text = String::new();
-        for reason in &self.reasons {
-            text += match reason {
-                SkipReason::Offline => ", peer offline",
-                SkipReason::Excluded => ", exclude tag set",
-                SkipReason::NoSpace => ", insufficient storage",
-                SkipReason::TagNotUnique => ", server tag not unique",
-                SkipReason::AtReplicaLimit => ", miscellaneous issue",
-            };
-        }
-
-        for (label, excludes) in [("not matched", false), ("excluded", true)] {
-            let tags: Vec<String> = self
-                .unmet_tags
-                .iter()
-                .filter(|tag| tag.starts_with('!') == excludes)
-                .map(|tag| format!("'{}'", tag.trim_start_matches('!')))
-                .collect();
-            if !tags.is_empty() {
-                text += &format!(", tags {label} [{}]", tags.join(", "));
+/// The error that lists, in nats-server's words, why servers were skipped.
+fn no_peers_error(skipped: &BTreeSet<SkipReason<'_>>) -> ApiError {
+    let mut text = String::new();
+    let mut unmatched = Vec::new();
+    let mut excluded = Vec::new();
+    for reason in skipped {
+        match reason {
+            SkipReason::Offline => text += ", peer offline",
+            SkipReason::Excluded => text += ", exclude tag set",
+            SkipReason::NoSpace => text += ", insufficient storage",
+            SkipReason::TagNotUnique => text += ", server tag not unique",
+            SkipReason::AtReplicaLimit => text += ", miscellaneous issue",
+            SkipReason::UnmetTag(tag) if tag.starts_with('!') => {
+                excluded.push(format!("'{}'", tag.trim_start_matches('!')));
             }
+            SkipReason::UnmetTag(tag) => unmatched.push(format!("'{tag}'")),
         }
-        CLUSTER_NO_PEERS.with(text)
     }
+
+    for (label, tags) in [("not matched", unmatched), ("excluded", excluded)] {
+        if !tags.is_empty() {
+            text += &format!(", tags {label} [{}]", tags.join(", "));
+        }
+    }
+    CLUSTER_NO_PEERS.with(text)
 }
 
 /// A server with this tag gets no streams.
@@ -125,6 +118,11 @@ pub(super) fn unmet_tags<'t>(
         Some(excluded) => server.has_tag(excluded),
         None => !server.has_tag(tag),
     })
+}
+
+/// The number of servers that a stream needs.
+pub(super) fn replica_count(config: &StreamConfig) -> usize {
+    usize::try_from(config.num_replicas).unwrap_or(1)
 }
 
 fn placement_tags(config: &StreamConfig) -> impl Iterator<Item = &String> {
@@ -146,14 +144,6 @@ impl<'a> PlacementRules<'a> {
 }
 
 impl Candidate<'_> {
-    /// The placement tags that this server does not satisfy.
-    pub(super) fn missing_tags<'t>(
-        &self,
-        config: &'t StreamConfig,
-    ) -> impl Iterator<Item = &'t String> {
-        unmet_tags(config, self.info)
-    }
-
     pub(super) fn is_excluded(&self) -> bool {
         self.info.has_tag(EXCLUDE_TAG)
     }
@@ -163,27 +153,45 @@ impl Candidate<'_> {
         self.info.is_up && !self.info.is_leaving && !self.is_stalled
     }
 
-    /// Whether this server may join `others`, by a subset of the rules of [`choose`] that is fast
-    /// enough for many streams. It omits the server's state, claimed bytes and asset memory.
+    /// Whether this server may join `others` as a replica of the stream. Unlike [`choose`], this
+    /// does not check whether the server is down or excluded.
     pub(super) fn can_join<'o>(
         &self,
         config: &StreamConfig,
-        mut others: impl Iterator<Item = &'o Candidate<'o>>,
+        others: impl Iterator<Item = &'o Candidate<'o>>,
         rules: &PlacementRules<'_>,
     ) -> bool {
-        let is_unique = |prefix| {
-            let tag = self.unique_tag(prefix);
-            tag.is_some() && others.all(|candidate| candidate.unique_tag(prefix) != tag)
-        };
-        self.missing_tags(config).next().is_none()
-            && self.free_bytes(config) >= reservation(config).max(1)
-            && (config.num_replicas <= 1 || !self.at_replica_limit(rules))
-            && rules.unique_prefix(config).is_none_or(is_unique)
+        let has_space = self.has_space(config, rules);
+        self.broken_rule(config, replica_count(config), has_space, others, rules)
+            .is_none()
     }
 
-    fn at_replica_limit(&self, rules: &PlacementRules<'_>) -> bool {
-        // A limit of 0 means none, and is never in this range.
-        (1..=self.load.replicated).contains(&rules.replicated_max)
+    /// The first rule that forbids this server to join `others` in a stream with `count` replicas.
+    /// The caller decides `has_space`, because [`choose`] may accept a full disk.
+    fn broken_rule<'t, 'o>(
+        &self,
+        config: &'t StreamConfig,
+        count: usize,
+        has_space: bool,
+        mut others: impl Iterator<Item = &'o Candidate<'o>>,
+        rules: &PlacementRules<'_>,
+    ) -> Option<SkipReason<'t>> {
+        if let Some(tag) = unmet_tags(config, self.info).next() {
+            return Some(SkipReason::UnmetTag(tag));
+        }
+        if !has_space {
+            return Some(SkipReason::NoSpace);
+        }
+        if count > 1 && rules.replicated_max != 0 && self.load.replicated >= rules.replicated_max {
+            return Some(SkipReason::AtReplicaLimit);
+        }
+        if let Some(prefix) = rules.unique_prefix(config)
+            && let tag = self.unique_tag(prefix)
+            && (tag.is_none() || others.any(|other| other.unique_tag(prefix) == tag))
+        {
+            return Some(SkipReason::TagNotUnique);
+        }
+        None
     }
 
     /// The bytes of the stream's storage type that no stream has reserved on this server.
@@ -256,7 +264,7 @@ pub(super) fn choose(
         _ => rules.clusters,
     };
 
-    let mut skipped = SkipReasons::default();
+    let mut skipped = BTreeSet::new();
     for cluster in clusters {
         let (inside, outside): (Vec<Candidate<'_>>, Vec<_>) = candidates
             .iter()
@@ -272,7 +280,7 @@ pub(super) fn choose(
             return Ok(chosen);
         }
     }
-    Err(skipped.to_error())
+    Err(no_peers_error(&skipped))
 }
 
 /// Sorts servers from most to least preferred for a new replica. `count` is the stream's number of
@@ -320,21 +328,18 @@ fn choose_among<'a>(
     retained: &[Peer],
     candidates: &[Candidate<'_>],
     rules: &PlacementRules<'_>,
-    skipped: &mut SkipReasons<'a>,
+    skipped: &mut BTreeSet<SkipReason<'a>>,
 ) -> Option<Vec<Peer>> {
-    let prefix = rules.unique_prefix(config);
-    let (retained_candidates, mut others): (Vec<_>, Vec<_>) = candidates
+    let (retained_candidates, mut others): (Vec<&Candidate<'_>>, Vec<_>) = candidates
         .iter()
         .partition(|candidate| retained.contains(&candidate.peer));
-    let tag_of = |candidate: &&Candidate<'_>| candidate.unique_tag(prefix?).map(str::to_owned);
-    let mut used_tags: BTreeSet<String> = retained_candidates.iter().filter_map(tag_of).collect();
     sort_by_preference(&mut others, config, count, rules);
 
     let mut usable_count = retained_candidates
         .iter()
         .filter(|candidate| candidate.can_store(config))
         .count();
-    let mut chosen = Vec::new();
+    let mut chosen: Vec<&Candidate<'_>> = Vec::new();
     for candidate in others {
         if retained.len() + chosen.len() >= count {
             break;
@@ -344,21 +349,19 @@ fn choose_among<'a>(
         // The meta leader cannot know how much a server with a full disk can reserve.
         let may_be_full =
             may_be_offline && candidate.has_full_disk(config) && reservation(config) == 0;
-        if !candidate.info.is_up && !may_be_offline {
-            skipped.reasons.insert(SkipReason::Offline);
+        let reason = if !candidate.info.is_up && !may_be_offline {
+            Some(SkipReason::Offline)
         } else if candidate.is_excluded() {
-            skipped.reasons.insert(SkipReason::Excluded);
-        } else if let Some(tag) = candidate.missing_tags(config).next() {
-            skipped.unmet_tags.insert(tag);
-        } else if !candidate.has_space(config, rules) && !may_be_full {
-            skipped.reasons.insert(SkipReason::NoSpace);
-        } else if count > 1 && candidate.at_replica_limit(rules) {
-            skipped.reasons.insert(SkipReason::AtReplicaLimit);
-        } else if prefix.is_some() && tag_of(&candidate).is_none_or(|tag| used_tags.contains(&tag))
-        {
-            skipped.reasons.insert(SkipReason::TagNotUnique);
+            Some(SkipReason::Excluded)
         } else {
-            used_tags.extend(tag_of(&candidate));
+            let has_space = may_be_full || candidate.has_space(config, rules);
+            let members = retained_candidates.iter().chain(&chosen).copied();
+            candidate.broken_rule(config, count, has_space, members, rules)
+        };
+
+        if let Some(reason) = reason {
+            skipped.insert(reason);
+        } else {
             usable_count += usize::from(candidate.can_store(config));
             chosen.push(candidate);
         }

@@ -4,7 +4,7 @@
 //! This only changes the set of desired servers (`Assignment::wanted`). The stream's leader does
 //! the rest, after the response is sent.
 
-use super::placement::{self, Candidate, PlacementRules, ReplicaSize, unmet_tags};
+use super::placement::{self, Candidate, PlacementRules, ReplicaSize, replica_count, unmet_tags};
 use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::detector::FailureDetector;
@@ -41,6 +41,38 @@ impl PlacementCapacity {
     pub(super) fn subtract(&mut self, required: PlacementCapacity) {
         for (available, needed) in self.0.iter_mut().zip(required.0) {
             *available = available.saturating_sub(needed);
+        }
+    }
+}
+
+/// How a new configuration affects a stream's set of servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reconfiguration {
+    InPlace,
+    /// The placement changes.
+    Move,
+    /// The number of replicas changes.
+    Scale,
+}
+
+impl Reconfiguration {
+    /// # Errors
+    /// If the change is both a move and a scaling, or conflicts with an unfinished one.
+    fn classify(old: &Assignment, config: &StreamConfig) -> Result<Reconfiguration, ApiError> {
+        let is_scaled = config.num_replicas != old.config.num_replicas;
+        let is_moved = config.placement.is_some() && config.placement != old.config.placement;
+
+        // `Assignment::origin` holds the servers and configuration from before an unfinished move
+        // or scaling. Only a scaling may replace an unfinished scaling.
+        match (is_moved, is_scaled, &old.origin) {
+            (false, false, _) => Ok(Reconfiguration::InPlace),
+            (true, true, _) => Err(errors::STREAM_MOVE_AND_SCALE),
+            (_, _, Some((_, previous))) if previous.placement != old.config.placement => {
+                Err(errors::STREAM_MOVE_IN_PROGRESS)
+            }
+            (true, false, Some(_)) => Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS),
+            (true, false, None) => Ok(Reconfiguration::Move),
+            (false, true, _) => Ok(Reconfiguration::Scale),
         }
     }
 }
@@ -111,7 +143,7 @@ impl Placer<'_> {
         retained: &[Peer],
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
-        let count = usize::try_from(config.num_replicas).unwrap_or(1);
+        let count = replica_count(config);
         let rules = PlacementRules {
             allow_offline: true,
             size,
@@ -181,24 +213,7 @@ impl Placer<'_> {
         config: &StreamConfig,
         origin: Peer,
     ) -> Result<Assignment, ApiError> {
-        let is_scaled = config.num_replicas != old.config.num_replicas;
-        let is_moved = config.placement.is_some() && config.placement != old.config.placement;
-        if is_moved && is_scaled {
-            return Err(errors::STREAM_MOVE_AND_SCALE);
-        }
-
-        // `Assignment::origin` holds the servers and configuration from before an unfinished move
-        // or scaling.
-        let is_moving = old
-            .origin
-            .as_ref()
-            .is_some_and(|(_, previous)| previous.placement != old.config.placement);
-        if (is_moved || is_scaled) && is_moving {
-            return Err(errors::STREAM_MOVE_IN_PROGRESS);
-        }
-        if is_moved && old.origin.is_some() {
-            return Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS);
-        }
+        let change = Reconfiguration::classify(old, config)?;
 
         // The present servers must have space for a larger reservation.
         let mut servers = self.candidates(&[]);
@@ -213,23 +228,22 @@ impl Placer<'_> {
                 Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
             });
         }
-        if !is_moved && !is_scaled {
-            return Ok(old.clone());
-        }
 
-        // A move keeps the servers that have the new tags, and may leave the stream's cluster.
         let known_peers = &self.context.known_peers;
         let mut retained = old.wanted.clone();
-        let clusters = if is_moved {
-            servers.retain(|server| server.missing_tags(config).next().is_none());
-            retained.retain(|peer| servers.iter().any(|server| server.peer == *peer));
-            known_peers.clusters_from(&[origin])
-        } else {
-            vec![known_peers.cluster_of(&old.wanted)]
+        let clusters = match change {
+            Reconfiguration::InPlace => return Ok(old.clone()),
+            Reconfiguration::Scale => vec![known_peers.cluster_of(&old.wanted)],
+            // A move keeps the servers that have the new tags, and may leave the stream's cluster.
+            Reconfiguration::Move => {
+                servers.retain(|server| unmet_tags(config, server.info).next().is_none());
+                retained.retain(|peer| servers.iter().any(|server| server.peer == *peer));
+                known_peers.clusters_from(&[origin])
+            }
         };
 
         // A scale-down keeps live servers first, then the leader, then voters. `false` sorts first.
-        let count = usize::try_from(config.num_replicas).unwrap_or(1);
+        let count = replica_count(config);
         if retained.len() > count {
             let leader = self.usage.get(old.number).map(|(_, leader)| leader);
             retained.sort_cold_by_key(|peer| {
@@ -239,11 +253,13 @@ impl Placer<'_> {
             retained.truncate(count);
         }
 
-        let size = if is_moved || config.num_replicas > old.config.num_replicas {
-            self.size_of(old)?
-        } else {
-            self.size_of(old).unwrap_or_default()
-        };
+        // The size must be known only if the stream may be copied to another server.
+        let size =
+            if change == Reconfiguration::Move || config.num_replicas > old.config.num_replicas {
+                self.size_of(old)?
+            } else {
+                self.size_of(old).unwrap_or_default()
+            };
         let targets = self.place(config, size, &retained, &clusters)?;
         Ok(self.moved_to(old, targets))
     }
