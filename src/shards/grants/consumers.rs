@@ -23,6 +23,41 @@ use trunkline_routing::auth::{
     AckPrefix, GrantLookupResult, InspectedConsumer, LookupTarget, Scope,
 };
 
+/// The consumer that a create request addresses, as it relates to the requesting user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CreateTarget<'a> {
+    /// The consumer does not exist yet.
+    New,
+    /// The user's manage grant covers both the existing and the requested filters.
+    Managed { owner: Option<&'a str> },
+    /// The user owns the consumer.
+    Own,
+    /// The consumer has no owner. The user may use it, but not change it.
+    Shared,
+}
+
+impl CreateTarget<'_> {
+    /// The owner to write into the request of `user`, or `None` to leave its metadata unchanged.
+    fn new_owner(self, user: &str, can_manage: bool, config: &ConsumerConfig) -> Option<String> {
+        if self == CreateTarget::Shared {
+            return None;
+        }
+        if !can_manage {
+            return Some(user.to_owned());
+        }
+
+        // A manager may choose the owner. Otherwise its update keeps the owner, and a durable
+        // consumer without one is shared.
+        if config.metadata.contains_key(OWNER_KEY) {
+            return None;
+        }
+        if let CreateTarget::Managed { owner: Some(owner) } = self {
+            return Some(owner.to_owned());
+        }
+        (!config.is_durable()).then(|| user.to_owned())
+    }
+}
+
 fn required_right(is_durable: bool) -> [Right; 1] {
     [if is_durable { Consume } else { Read }]
 }
@@ -37,14 +72,18 @@ fn covers_consumer(
         .covers_all(consumer.filters.iter().map(String::as_str))
 }
 
-/// Whether a user may see that a consumer exists.
-pub(super) fn is_visible(grants: &Grants, stream: &str, consumer: &InspectedConsumer) -> bool {
-    let is_accessible = match &consumer.owner {
+/// Whether a consumer is the user's own, or is shared.
+fn is_accessible(grants: &Grants, consumer: &InspectedConsumer) -> bool {
+    match &consumer.owner {
         Some(owner) => *owner == grants.user,
         None => consumer.is_durable,
-    };
+    }
+}
+
+/// Whether a user may see that a consumer exists.
+pub(super) fn is_visible(grants: &Grants, stream: &str, consumer: &InspectedConsumer) -> bool {
     let rights = required_right(consumer.is_durable);
-    is_accessible && covers_consumer(grants, stream, &rights, consumer)
+    is_accessible(grants, consumer) && covers_consumer(grants, stream, &rights, consumer)
         || covers_consumer(grants, stream, &[Manage], consumer)
 }
 
@@ -86,12 +125,8 @@ impl<'a> Authorizer<'a> {
         name: &str,
         consumer: &InspectedConsumer,
     ) -> AuthResult<()> {
-        let owner = consumer.owner.as_ref();
-        let is_accessible = match owner {
-            Some(owner) => *owner == self.grants.user,
-            None => consumer.is_durable || self.may_use_unowned,
-        };
-        if !is_accessible {
+        let is_exempt = self.may_use_unowned && consumer.owner.is_none();
+        if !is_exempt && !is_accessible(self.grants, consumer) {
             return Err(reject(format_args!(
                 "the consumer {name:?} belongs to another user"
             )));
@@ -173,11 +208,13 @@ impl<'a> Authorizer<'a> {
         self.check_consumer_config(stream, &request.config, can_manage)?;
 
         let mut existing = None;
-        let mut may_set_owner = true;
+        let mut target = CreateTarget::New;
         if !name.is_empty() {
             existing = self.consumer(stream, &name)?;
-            may_set_owner =
-                self.restrict_to_existing(stream, &name, existing, can_manage, &mut request)?;
+            if let Some(existing) = existing {
+                target = self.classify_existing(stream, &name, existing, can_manage)?;
+            }
+            request.action = self.permitted_action(stream, &name, target, request.action)?;
         }
 
         // Keep the deliver subject unchanged if the existing consumer already has it.
@@ -189,11 +226,7 @@ impl<'a> Authorizer<'a> {
             config.deliver_subject = String::from_utf8_lossy(&inbox).into_owned();
         }
 
-        // A manager may create a shared durable consumer, or choose the owner.
-        let needs_owner =
-            !can_manage || !config.is_durable() && !config.metadata.contains_key(OWNER_KEY);
-        if may_set_owner && needs_owner {
-            let owner = self.grants.user.clone();
+        if let Some(owner) = target.new_owner(&self.grants.user, can_manage, config) {
             config.metadata.insert(OWNER_KEY.to_owned(), owner);
         }
 
@@ -234,45 +267,41 @@ impl<'a> Authorizer<'a> {
         Ok(())
     }
 
-    /// Rejects or rewrites a create request so that it cannot change a consumer that the user may
-    /// not change. Returns whether the user may become the consumer's owner.
-    fn restrict_to_existing(
+    /// Classifies the consumer that a create request names. Fails if the user may not even use it.
+    fn classify_existing(
         &self,
         stream: &str,
         name: &str,
-        existing: Option<&InspectedConsumer>,
+        existing: &'a InspectedConsumer,
         can_manage: bool,
-        request: &mut ConsumerRequest,
-    ) -> AuthResult<bool> {
-        let Some(existing) = existing else {
-            if request.action == Action::Update {
-                return Err(NotAllowed::Reject(CONSUMER_DOES_NOT_EXIST));
-            }
-            // Force a create, since another user may create the consumer first.
-            if !self.has_unrestricted(stream, Manage) {
-                request.action = Action::Create;
-            }
-            return Ok(true);
-        };
-
-        // A manager's update keeps the owner, unless it names one.
+    ) -> AuthResult<CreateTarget<'a>> {
+        let owner = existing.owner.as_deref();
         if can_manage && covers_consumer(self.grants, stream, &[Manage], existing) {
-            if let Some(owner) = &existing.owner {
-                let entry = request.config.metadata.entry(OWNER_KEY.to_owned());
-                entry.or_insert_with(|| owner.clone());
-            }
-            return Ok(existing.owner.is_none());
+            return Ok(CreateTarget::Managed { owner });
         }
 
         self.check_access(stream, name, existing)?;
-        if existing.owner.is_none() {
-            if request.action == Action::Update {
-                return Err(self.shared_consumer_error(stream, name));
-            }
+        Ok(owner.map_or(CreateTarget::Shared, |_| CreateTarget::Own))
+    }
+
+    /// The action with which a create request is forwarded, so that it cannot change a consumer
+    /// that the user may not change.
+    fn permitted_action(
+        &self,
+        stream: &str,
+        name: &str,
+        target: CreateTarget<'_>,
+        requested: Action,
+    ) -> AuthResult<Action> {
+        match (target, requested) {
+            (CreateTarget::New, Action::Update) => Err(NotAllowed::Reject(CONSUMER_DOES_NOT_EXIST)),
+            (CreateTarget::Shared, Action::Update) => Err(self.shared_consumer_error(stream, name)),
+            // Another user may create the consumer first.
+            (CreateTarget::New, _) if !self.has_unrestricted(stream, Manage) => Ok(Action::Create),
             // Workers resend the definition, which succeeds as a create only if it changes nothing.
-            request.action = Action::Create;
+            (CreateTarget::Shared, _) => Ok(Action::Create),
+            _ => Ok(requested),
         }
-        Ok(existing.owner.is_some())
     }
 
     /// Checks that a consumer sends only messages that its user may read, and only to subjects that
