@@ -144,9 +144,10 @@ impl FailureDetector {
             context.heartbeat_timer.send_soon();
         }
 
-        let up_since = existing
-            .filter(|existing| existing.heartbeat.boot == heartbeat.boot)
-            .and_then(|existing| existing.up_since);
+        let up_since = match existing {
+            Some(existing) if !is_new_process => existing.up_since,
+            _ => None,
+        };
         let capacity = &context.setup.server.capacity;
         let liveness = match existing {
             Some(existing) => existing.liveness.clone(),
@@ -178,8 +179,9 @@ impl FailureDetector {
             if !record.is_reachable {
                 record.liveness.set_watched(false);
             }
-            // `hears` lists the boot ids of the servers whose heartbeats the sender receives.
-            let is_up = record.is_reachable && record.heartbeat.hears.contains(&boot_id);
+
+            let is_up =
+                record.is_reachable && record.heartbeat.reachable_boot_ids.contains(&boot_id);
             if is_up && record.up_since.is_none() {
                 self.last_join_at = now;
             }

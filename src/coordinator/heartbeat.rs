@@ -1,6 +1,7 @@
 //! The heartbeat that a server sends to all others, and its timer. *Control path.*
 //!
-//! Heartbeats are JSON, and servers of other versions read them, so field names must not change.
+//! Heartbeats are JSON, and servers of other versions read them, so the serialized field names must
+//! not change.
 
 use super::clocks::ClockReading;
 use super::free_space::FreeSpaceReport;
@@ -33,7 +34,8 @@ pub(super) struct Heartbeat {
     /// The unused bytes of `max_asset_memory`. Omitted by releases before 0.8.
     pub(super) free_assets: Option<u64>,
     /// The boot ids of the servers from which it receives heartbeats.
-    pub(super) hears: Vec<u64>,
+    #[serde(rename = "hears")]
+    pub(super) reachable_boot_ids: Vec<u64>,
     /// The id of its JetStream cluster, or 0 if it is in none.
     pub(super) cluster: u64,
     /// The server's last entry in the meta group.

@@ -51,7 +51,7 @@ impl Coordinator {
             is_stalled: context.disk.is_stalled(now),
             spare_memory: capacity.spare_memory(),
             free_assets: Some(capacity.free_asset_memory()),
-            hears: self.detector.reachable_boot_ids(),
+            reachable_boot_ids: self.detector.reachable_boot_ids(),
             cluster: context.known_peers.cluster,
             log: self.membership.stale_position().unwrap_or_default(),
             offer: self.founding.offer(),

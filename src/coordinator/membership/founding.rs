@@ -401,7 +401,7 @@ mod tests {
         let mut heartbeat = Heartbeat {
             name: "S2".to_owned(),
             boot: context.boot_id ^ 1,
-            hears: vec![context.boot_id],
+            reachable_boot_ids: vec![context.boot_id],
             cluster,
             is_established: cluster != 0,
             offer: (2, 0),
