@@ -176,11 +176,7 @@ impl FoundStreams {
     /// Records that a host has stopped this stream but kept its files, because the catalog does not
     /// place it here.
     pub(super) fn mark_abandoned(&mut self, stream: &Assignment) {
-        let left_out = LeftOut {
-            account: stream.account.clone(),
-            stream: stream.name().to_owned(),
-            reason: Reason::Unplaced,
-        };
+        let left_out = LeftOut::new(&stream.account, stream.name(), Reason::Unplaced);
         self.left_out.insert(stream.number, left_out);
     }
 
@@ -239,11 +235,7 @@ impl FoundStreams {
             Reason::Unreadable
         };
 
-        let left_out = LeftOut {
-            account: directory.account.clone(),
-            stream: directory.stream.clone(),
-            reason,
-        };
+        let left_out = LeftOut::new(&directory.account, &directory.stream, reason);
         self.leave_out(number, left_out, catalog, &mut context.outbox);
         update
     }
@@ -313,11 +305,8 @@ impl FoundStreams {
 
         if is_shut_out {
             for (number, stream) in self.unclaimed.iter().take(REPORTED_MAX - reports.len()) {
-                let left_out = LeftOut {
-                    account: stream.files.directory.account.clone(),
-                    stream: stream.files.directory.stream.clone(),
-                    reason: Reason::ShutOut,
-                };
+                let directory = &stream.files.directory;
+                let left_out = LeftOut::new(&directory.account, &directory.stream, Reason::ShutOut);
                 reports.push(left_out.explain(*number, catalog));
             }
         }

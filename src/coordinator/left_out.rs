@@ -49,6 +49,14 @@ pub(super) fn stream_key(account: &str, stream: &str) -> u64 {
 }
 
 impl LeftOut {
+    pub(super) fn new(account: &str, stream: &str, reason: Reason) -> LeftOut {
+        LeftOut {
+            account: account.to_owned(),
+            stream: stream.to_owned(),
+            reason,
+        }
+    }
+
     /// Explains why stream `number` is left out, and what an operator can do about it.
     pub(super) fn explain(&self, number: u64, catalog: Option<&Catalog>) -> ExcludedStreamReport {
         let name = &self.stream;

@@ -196,11 +196,10 @@ pub(super) fn open(
     }
 
     // Keep damaged files, because they may be the best remaining copy.
-    if had_entries
-        || unusable_member
-            .as_ref()
-            .is_some_and(|saved| saved.has_holes())
-    {
+    let has_holes = unusable_member
+        .as_deref()
+        .is_some_and(SavedMember::has_holes);
+    if had_entries || has_holes {
         let text =
             "The JetStream cluster metadata on this server is damaged, and will be fetched again";
         context.outbox.log(Level::Error, text.to_owned());

@@ -83,23 +83,19 @@ impl RoundDecider<'_> {
         });
 
         // Programs repeat an update each time they start. One that changes nothing is not written.
-        if new == *old && config.eq_with_time_zones(&old.config) {
-            return Ok(Outcome::AwaitRevision {
-                number: old.number,
-                revision: old.revision,
-                event: Some(event),
-            });
+        let mut revision = old.revision;
+        if new != *old || !config.eq_with_time_zones(&old.config) {
+            revision += 1;
+            new.revision = revision;
+            new.previous = Some(std::mem::replace(&mut new.config, config));
+            changes.put(new);
         }
 
-        new.previous = Some(std::mem::replace(&mut new.config, config));
-        new.revision = old.revision + 1;
-        let outcome = Outcome::AwaitRevision {
-            number: new.number,
-            revision: new.revision,
+        Ok(Outcome::AwaitRevision {
+            number: old.number,
+            revision,
             event: Some(event),
-        };
-        changes.put(new);
-        Ok(outcome)
+        })
     }
 
     /// Marks a stream as deleted, and returns the event for its history.
