@@ -122,11 +122,13 @@ impl CalloutRules {
     /// Whether this configured user bypasses the callout and is authenticated by the server.
     pub(super) fn exempts(&self, name: &str, account: AccountId) -> bool {
         let allowed = &self.callout.allowed_accounts;
-        let is_delegated =
+        let is_in_delegated_account =
             account == AccountId::GLOBAL || allowed.is_empty() || allowed.contains(&account);
+
         // A client without a name is never one of the `auth_users`, whatever the list contains.
-        let mut auth_users = self.callout.auth_users.iter();
-        !is_delegated || !name.is_empty() && auth_users.any(|user| user == name)
+        let auth_users = &self.callout.auth_users;
+        let is_auth_user = !name.is_empty() && auth_users.iter().any(|user| user == name);
+        is_auth_user || !is_in_delegated_account
     }
 
     pub(super) fn delegation(&self, is_proxied: bool) -> Delegation {

@@ -185,10 +185,16 @@ impl Directory {
         self.nonce_key.as_ref().map(|key| key.nonce(client))
     }
 
+    /// Whether the client claims to come through a proxy. The claim is ignored if no proxies are
+    /// trusted. [`Directory::authenticate`] verifies it.
+    pub(super) fn claims_proxy(&self, connect: &ConnectOptions) -> bool {
+        !connect.proxy_signature.is_empty() && !self.proxies.is_empty()
+    }
+
     /// Authenticates a `CONNECT`.
     pub fn authenticate(&self, attempt: &LoginAttempt<'_>) -> Verdict {
         let connect = attempt.connect;
-        let is_proxied = !connect.proxy_signature.is_empty() && !self.proxies.is_empty();
+        let is_proxied = self.claims_proxy(connect);
         if is_proxied && !is_signed_by_proxy(&self.proxies, attempt.nonce, &connect.proxy_signature)
         {
             return Verdict::Rejected(Rejection::ProxyNotTrusted);

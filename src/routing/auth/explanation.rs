@@ -135,18 +135,8 @@ impl Explanation {
             return Some(format!("{verb}.deny {entry}"));
         }
 
-        // Two rules are not listed: the permission that `STREAM.FILL` implies, and grants.
-        if is_publish
-            && permissions.grants().is_none()
-            && let Some(get_subject) = implied_get_subject(subject)
-            && !permissions.may_publish(&get_subject)
-        {
-            let get_subject = String::from_utf8_lossy(&get_subject);
-            self.reason = format!("it also needs permission to publish to {get_subject:?}");
-            return None;
-        }
-        if !is_publish && let Some(verdict) = permissions.check_grants(subject) {
-            verdict.reason.clone_into(&mut self.reason);
+        if let Some(reason) = unlisted_reason(permissions, operation) {
+            self.reason = reason;
             return None;
         }
 
@@ -205,6 +195,22 @@ impl Explanation {
         self.place =
             configured.and_then(|permissions| permissions.locations.0.as_ref()?.get(rule).cloned());
     }
+}
+
+/// The reason for the verdict, if the deciding rule is in no list: a grant for a subscription, or
+/// the permission that `STREAM.FILL` implies for a publish.
+fn unlisted_reason(permissions: &Permissions, operation: &Operation) -> Option<String> {
+    let subject = operation.subject.as_bytes();
+    if operation.publish_subject().is_none() {
+        return Some(permissions.check_grants(subject)?.reason.to_owned());
+    }
+
+    let get_subject = implied_get_subject(subject)?;
+    if permissions.grants().is_some() || permissions.may_publish(&get_subject) {
+        return None;
+    }
+    let shown = String::from_utf8_lossy(&get_subject);
+    Some(format!("it also needs permission to publish to {shown:?}"))
 }
 
 /// The claim that defines a user's permissions, and the key that signed it. Returns `None` if they

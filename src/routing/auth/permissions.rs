@@ -13,7 +13,6 @@ use trunkline_configuration::model::{self, AllowResponses, Grants, SubjectRules}
 pub struct Permissions {
     publish: Rules,
     subscribe: Rules,
-    responses: Option<AllowResponses>,
     /// Whether `subscribe.deny` names a subject that a stream may store.
     hides_stored_subjects: bool,
     definition: model::Permissions,
@@ -60,7 +59,6 @@ impl Permissions {
         Permissions {
             publish: Rules::new(&permissions.publish),
             subscribe: Rules::new(&permissions.subscribe),
-            responses: permissions.responses,
             hides_stored_subjects,
             definition: permissions,
         }
@@ -198,7 +196,7 @@ impl Permissions {
 
     /// The rule for responses to subjects that the user may not publish to otherwise.
     pub fn responses(&self) -> Option<AllowResponses> {
-        self.responses
+        self.definition.responses
     }
 }
 

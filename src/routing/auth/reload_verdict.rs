@@ -83,7 +83,7 @@ impl Directory {
         identity: &Identity,
         attempt: &LoginAttempt<'_>,
     ) -> ReloadVerdict {
-        let used_proxy = !attempt.connect.proxy_signature.is_empty() && previous.proxy_count() > 0;
+        let used_proxy = previous.claims_proxy(attempt.connect);
         if used_proxy && self.dropped_any_proxy(previous) {
             return ReloadVerdict::Reauthenticate;
         }
@@ -120,18 +120,22 @@ impl Directory {
             return ReloadVerdict::UserRemoved;
         }
 
-        match previous.rules.user(&claimed) {
-            Some(old_user) if Arc::ptr_eq(old_user, user) => ReloadVerdict::Unchanged,
-            Some(old_user)
-                if old_user.config.credentials == user.config.credentials
-                    && user.config.allows_connection_type(attempt.connection_type)
-                    && !self.lacks_certificate_for(user)
-                    && (!user.config.proxy_required || used_proxy) =>
-            {
-                ReloadVerdict::Changed(self.deny_callout_requests(user.identity.clone()))
-            }
-            _ => ReloadVerdict::Reauthenticate,
+        let Some(old_user) = previous.rules.user(&claimed) else {
+            return ReloadVerdict::Reauthenticate;
+        };
+        if Arc::ptr_eq(old_user, user) {
+            return ReloadVerdict::Unchanged;
         }
+
+        // The login stays valid if it had the same credentials, and meets the user's new
+        // restrictions. These are the restrictions that `authenticate_user` checks.
+        let meets_restrictions = user.config.allows_connection_type(attempt.connection_type)
+            && !self.lacks_certificate_for(user)
+            && (!user.config.proxy_required || used_proxy);
+        if old_user.config.credentials != user.config.credentials || !meets_restrictions {
+            return ReloadVerdict::Reauthenticate;
+        }
+        ReloadVerdict::Changed(self.deny_callout_requests(user.identity.clone()))
     }
 
     /// Applies the new rules to the token's claims. If the provider changed, the token is verified

@@ -52,23 +52,13 @@ pub fn admits_server(
     certificate: Option<&CertificateNames>,
 ) -> bool {
     // Either TLS option replaces the password with the certificate.
-    if let Some(tls) = &cluster.tls
-        && (tls.checks_known_urls || tls.map)
-    {
-        let Some(certificate) = certificate else {
-            return false;
-        };
-        if tls.checks_known_urls {
-            let mut names = certificate.dns_names.iter();
-            return names.any(|name| {
-                cluster
-                    .routes
-                    .iter()
-                    .any(|url| matches_host(name, &url.host))
-            });
-        }
-        let login = cluster.login.as_ref();
-        return login.is_some_and(|login| identifies_user(certificate, &login.user));
+    let tls = cluster.tls.as_ref();
+    if tls.is_some_and(|tls| tls.checks_known_urls) {
+        return certificate.is_some_and(|certificate| names_route_host(certificate, cluster));
+    }
+    if tls.is_some_and(|tls| tls.map) {
+        let claim = certificate.zip(cluster.login.as_ref());
+        return claim.is_some_and(|(certificate, login)| identifies_user(certificate, &login.user));
     }
 
     let Some(login) = &cluster.login else {
@@ -80,6 +70,13 @@ pub fn admits_server(
         Comparison::Deferred(check) => check.run(),
     };
     is_match && login.user == user
+}
+
+/// Whether a certificate is valid for the host of a configured route.
+fn names_route_host(certificate: &CertificateNames, cluster: &Cluster) -> bool {
+    let names = &certificate.dns_names;
+    let mut hosts = cluster.routes.iter().map(|url| &url.host);
+    hosts.any(|host| names.iter().any(|name| matches_host(name, host)))
 }
 
 /// Whether a certificate belongs to this user.

@@ -202,7 +202,7 @@ impl TokenRules {
         check_revocation(user, &account.token)?;
 
         let (mut token_user, user_permissions) = admit(user, &rights, source, attempt, is_proxied)?;
-        token_user.account_expires_at = account_expiry(&account.token);
+        token_user.account_expires_at = expiry(account.token.claims.base.expires);
         if !account.delegates(user) {
             let identity = account.settings.identity(token_user, user_permissions);
             return Ok(Verdict::Granted(identity));
@@ -230,9 +230,7 @@ impl TokenRules {
     ) -> Result<Identity, Rejection> {
         // The service's account must have signed the response, unless encryption authenticates it.
         let service = &self.account(&delegation.issuer, attempt.now)?.token;
-        let is_known_signer = (grant.signer == service.key() || service.is_signer(&grant.signer))
-            && (grant.signer_account.is_empty() || grant.signer_account == service.key());
-        if !is_known_signer && !grant.is_encrypted {
+        if !is_signed_by_account(grant, service) && !grant.is_encrypted {
             let reason = "Auth callout signing key is unknown";
             return Err(Rejection::token(LoginFailure::CalloutInvalid, reason));
         }
@@ -252,7 +250,7 @@ impl TokenRules {
 
         let (mut token_user, user_permissions) =
             admit(user, &rights, source, attempt, delegation.is_proxied)?;
-        token_user.account_expires_at = account_expiry(&account.token);
+        token_user.account_expires_at = expiry(account.token.claims.base.expires);
         let token_user = token_user.into_delegated(delegation.display_name(attempt.connect));
         Ok(account.settings.identity(token_user, user_permissions))
     }
@@ -353,11 +351,17 @@ impl TokenRules {
         }
 
         let user = TokenUser {
-            account_expires_at: account_expiry(account),
+            account_expires_at: expiry(account.claims.base.expires),
             ..user.clone()
         };
         ReloadVerdict::Changed(loaded.settings.refresh_identity(identity, user))
     }
+}
+
+/// Whether a callout response was signed by `account`, with its own key or a signing key.
+fn is_signed_by_account(grant: &Grant, account: &TrustedAccount) -> bool {
+    (grant.signer == account.key() || account.is_signer(&grant.signer))
+        && (grant.signer_account.is_empty() || grant.signer_account == account.key())
 }
 
 /// Checks the user's token by itself, including its validity period.
@@ -428,15 +432,8 @@ fn with_grants(
         return Ok(user_permissions);
     };
 
-    // The holder of a scoped signing key chooses the user's tags. The grants in those tags must not
-    // give more than the key's role allows.
     let user_permissions = user_permissions.unwrap_or_default();
-    if is_scoped
-        && let Some(allowed) = &user_permissions.publish.allow
-        && !allowed
-            .iter()
-            .any(|entry| covers(entry.as_bytes(), b"$JS.API.>"))
-    {
+    if is_scoped && !role_permits_grants(&user_permissions) {
         let reason = "the role of its signing key must allow $JS.API.>";
         return Err(reject(reason.to_owned()));
     }
@@ -450,6 +447,14 @@ fn with_grants(
         .for_user(name)
         .map(Some)
         .map_err(reject)
+}
+
+/// Whether a scoped signing key with these permissions may issue grants. Its holder chooses the
+/// user's tags, and the grants in those tags must not give more than the key's role allows.
+fn role_permits_grants(role: &model::Permissions) -> bool {
+    let covers_api = |entry: &String| covers(entry.as_bytes(), b"$JS.API.>");
+    let allowed = role.publish.allow.as_ref();
+    allowed.is_none_or(|allowed| allowed.iter().any(covers_api))
 }
 
 /// Builds a user and its own permissions. The login ends at `expires_at`, or with its token.
@@ -479,10 +484,7 @@ fn build_user(
         },
         subscriptions_max: parse_limit(rights.subs),
         payload_max: parse_limit(rights.payload),
-        expires_at: match user.base.expires {
-            0 => expires_at,
-            expires => expires_at.min(from_unix_secs(expires)),
-        },
+        expires_at: expires_at.min(expiry(user.base.expires)),
         account_expires_at: Duration::MAX,
     };
     Ok((user, user_permissions))
@@ -555,16 +557,12 @@ fn check_connection_type(allowed: &[String], actual: ConnectionType) -> Result<(
     }
 }
 
-/// When the account's token expires, as time since the Unix epoch.
-fn account_expiry(account: &TrustedAccount) -> Duration {
-    match account.claims.base.expires {
+/// Converts a token's `exp` claim to the time since the Unix epoch. 0 means that it never expires.
+fn expiry(expires: i64) -> Duration {
+    match expires {
         0 => Duration::MAX,
-        expires => from_unix_secs(expires),
+        seconds => Duration::from_secs(u64::try_from(seconds).unwrap_or(0)),
     }
-}
-
-fn from_unix_secs(seconds: i64) -> Duration {
-    Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
 fn to_unix_secs(since_epoch: Duration) -> i64 {
