@@ -6,6 +6,7 @@
 
 use super::remote_latency::Responder;
 use crate::account::ServiceExport;
+use crate::tracing;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,14 +86,13 @@ const B3_HEADERS: [&str; 4] = [
 pub(super) fn start(
     export: &ServiceExport,
     describe: Describe<'_>,
-    share: bool,
+    detail: Detail,
     block: &[u8],
     rng: &mut Rng,
     now: MonoTime,
 ) -> Option<Measurement> {
     let latency = export.latency.as_ref()?;
     let headers = sample(latency, block, rng)?;
-    let detail = if share { Detail::Full } else { Detail::Minimal };
     Some(Measurement {
         subject: latency.subject.clone(),
         requestor: describe(detail),
@@ -226,13 +226,8 @@ fn trace_headers(all_headers: &Headers) -> Option<Headers> {
         return (!is_denied).then(|| select(&|name| name == "B3"));
     }
 
-    // W3C: `version-trace-parent-flags`.
-    let parts: Vec<&str> = first("Traceparent")?.split('-').collect();
-    let [_, _, _, flags] = parts[..] else {
-        return None;
-    };
-    let is_sampled =
-        flags.len() == 2 && i8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
+    // W3C.
+    let is_sampled = tracing::request::is_sampled(first("Traceparent")?.as_bytes());
     is_sampled.then(|| select(&|name| name == "Traceparent" || name == "Tracestate"))
 }
 

@@ -89,6 +89,12 @@ impl Responder {
             service: None,
         }
     }
+
+    /// Whether the responder is a client of another server. Only such a server sends a service
+    /// time.
+    fn is_remote(&self) -> bool {
+        self.service.is_some()
+    }
 }
 
 impl RemoteLatency {
@@ -148,7 +154,7 @@ impl Services {
         let subject = half.req_id.as_bytes();
         if subject.len() <= REPLY_BYTES_MAX
             && is_measured(subject)
-            && half.m2.service.is_some()
+            && half.m2.is_remote()
             && let Some(account) = accounts.find_by_name(half.account.as_bytes())
         {
             self.broadcast_responder(router, account, subject, half.m2);
@@ -227,8 +233,7 @@ impl Services {
         let mut peers = router
             .interest
             .peer_shards_for(Scope::published(account), subject);
-        // Without a service time, the responder is a client of this server.
-        if responder.service.is_none() {
+        if !responder.is_remote() {
             peers = peers.union(router.links.other_shards_with(LinkKind::GatewayIn));
         }
 
@@ -252,7 +257,7 @@ impl Services {
             if let Some(measurement) = &mut pending.measurement {
                 measurement.responder = Some(responder);
             }
-        } else if responder.service.is_some() {
+        } else if responder.is_remote() {
             // Another server's half, which may complete a request that has its response.
             if let Some(responded) = self.remote.responded.take(account, subject) {
                 let outcome = Outcome::Responded(Box::new(responder), responded.responded_at);

@@ -147,11 +147,10 @@ impl Services {
         } = *request;
         let export = request.accounts.export(import.export);
         let mut measurement = export.and_then(|export| {
-            let describe = import_path.describe;
             latency::start(
                 export,
-                describe,
-                import.share,
+                import_path.describe,
+                shared_detail(import),
                 message.headers(),
                 &mut self.rng,
                 router.now(),
@@ -337,37 +336,49 @@ impl Request<'_> {
     /// The details of the requester that the service receives.
     fn requester_details(&self, import_path: &ImportPath<'_>) -> ClientInfo {
         let import = self.import;
-        let is_for_system = import.from == self.accounts.system();
 
         let mut requester;
-        let needs_server;
         if import_path.visited_exports.is_empty() {
-            let detail = if import.share {
-                Detail::Full
-            } else {
-                Detail::Minimal
-            };
-            requester = (import_path.describe)(detail);
-            needs_server = !import.share && is_for_system;
+            requester = (import_path.describe)(shared_detail(import));
         } else {
             // A later hop is made on behalf of the account that made the first hop.
             requester = import_path.requester.clone().unwrap_or_default();
             self.accounts
                 .name(self.importer)
                 .clone_into(&mut requester.service);
-            needs_server = !import_path.shares_requester && (is_for_system || import.share);
         }
 
         if self.message.reply().ends_with(FAST_BATCH_SUFFIX) {
             requester.reply = String::from_utf8_lossy(self.message.reply()).into_owned();
         }
-        if needs_server {
+        if self.must_add_server(import_path) {
             let full = (import_path.describe)(Detail::Full);
             requester.server = full.server;
             requester.cluster = full.cluster;
             requester.alternates = full.alternates;
         }
         requester
+    }
+
+    /// Whether the requester's server must be added to its details. The system account is entitled
+    /// to it, and so is the service of an import that shares. Shared details already include it.
+    fn must_add_server(&self, import_path: &ImportPath<'_>) -> bool {
+        let is_entitled = self.import.share || self.import.from == self.accounts.system();
+        let is_included = if import_path.visited_exports.is_empty() {
+            self.import.share
+        } else {
+            import_path.shares_requester
+        };
+        is_entitled && !is_included
+    }
+}
+
+/// How much of the requester an import reveals to the service, and to its latency measurements.
+fn shared_detail(import: &ServiceImport) -> Detail {
+    if import.share {
+        Detail::Full
+    } else {
+        Detail::Minimal
     }
 }
 

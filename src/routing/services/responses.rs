@@ -158,11 +158,12 @@ impl Services {
         // A response may itself expect a reply, which crosses in the opposite direction. If too
         // many responses are pending, the response is delivered without a reply subject. An ack
         // subject stays as it is, because acks have an import of their own.
-        let is_delivery = is_ack(message.reply());
         let mut reverse_reply = None;
-        if message.reply_len > 0 && !is_delivery {
-            let reverse = pending.reversed(message.reply());
+        let mut response_reply = message.reply();
+        if message.reply_len > 0 && !is_ack(response_reply) {
+            let reverse = pending.reversed(response_reply);
             reverse_reply = self.register_reply(router, reverse);
+            response_reply = reverse_reply.as_deref().unwrap_or_default();
         }
 
         if let Some(measurement) = measurement {
@@ -179,11 +180,7 @@ impl Services {
             importer,
             export,
             subject: subject.as_deref(),
-            reply: if is_delivery {
-                message.reply()
-            } else {
-                reverse_reply.as_deref().unwrap_or_default()
-            },
+            reply: response_reply,
         };
         if self.deliver_response(router, &destination, message, shared, import_path) {
             self.end_or_extend_wait(exporter, kind, message, router.now());

@@ -168,9 +168,9 @@ fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-/// Whether `context` has the form `version-trace-parent-flags`, with the lowest bit of the flags
-/// set.
-fn is_sampled(context: &[u8]) -> bool {
+/// Whether the W3C trace context `context` has the form `version-trace-parent-flags`, with the
+/// lowest bit of the flags set.
+pub(crate) fn is_sampled(context: &[u8]) -> bool {
     let mut parts = context.split(|byte| *byte == b'-');
     let (Some(flags), None) = (parts.nth(3), parts.next()) else {
         return false;
