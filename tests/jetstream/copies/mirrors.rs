@@ -5,7 +5,7 @@ use super::{
     update,
 };
 use crate::support::jetstream::StoringServer;
-use crate::support::{Launch, wait_until};
+use crate::support::{Launch, http, wait_until};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -204,6 +204,38 @@ fn a_mirror_waits_for_its_origin_and_says_so() {
     add(&mut client, "O", json!({}));
     store(&mut client, "O", &[], "1");
     assert!(await_count(&mut client, "M", 1)["mirror"]["error"].is_null());
+}
+
+#[test]
+fn a_mirror_dates_its_losses_by_its_own_clock() {
+    let (server, mut client) = start(Launch::trunkline(1), json!({}));
+    store_numbers(&mut client, "o.a", 1..4, 0);
+    let stored_at = messages(&mut client, "O").pop().expect("a message").time;
+    std::thread::sleep(Duration::from_millis(1500));
+
+    let queue = json!({"mirror": {"name": "O"}, "retention": "workqueue", "max_msgs": 1});
+    add(&mut client, "M", queue);
+    let mut lost = Value::Null;
+    let is_counted = wait_until(PATIENCE, || {
+        let path = "/jsz?accounts=1&streams=1&consumers=1&ledger=1";
+        let reply = http::get(server.server().monitor(), path);
+        let page = reply.expect("a page").json();
+        let streams = page["account_details"][0]["stream_detail"].as_array();
+        let mut streams = streams.into_iter().flatten();
+        if let Some(mirror) = streams.find(|stream| stream["name"] == "M") {
+            lost = mirror["ledger"]["lost"][0].clone();
+        }
+        lost["cause"] == "max_msgs"
+    });
+    assert!(is_counted, "{lost}");
+
+    // Without their fractions of a second, the times sort as text.
+    let whole_seconds = .."2000-01-01T00:00:00".len();
+    let lost_at = lost["last_at"].as_str().expect("a time");
+    assert!(
+        lost_at[whole_seconds] > stored_at[whole_seconds],
+        "{lost_at} is not after {stored_at}"
+    );
 }
 
 #[test]

@@ -24,11 +24,18 @@ const RECENT_NANOS: u64 = 5_000_000_000;
 const CONSUMERS_PER_MESSAGE_MAX: usize = 2;
 
 /// Whether consumers that keep up get a copy of a removed message with the timestamp `stored_at`.
-fn is_copied(removal: Removal, stored_at: u64, time: Moment) -> bool {
-    removal.is_displacement() && stored_at >= time.wall.saturating_sub(RECENT_NANOS)
+fn is_copied(removal: Removal, stored_at: u64, arrival_time: u64) -> bool {
+    removal.is_displacement() && stored_at >= arrival_time.saturating_sub(RECENT_NANOS)
 }
 
 impl Consumers {
+    /// The wall-clock time of a message that arrives at `time`. A mirrored message keeps the time
+    /// of its origin, so the messages that it displaces are recent however far the mirror lags.
+    #[inline]
+    pub(in crate::stream) fn arrival_time(&self, time: Moment) -> u64 {
+        self.origin_time.unwrap_or(time.wall)
+    }
+
     /// Loads a message's subject into the buffer, if any filter needs it. Returns whether the
     /// message exists. Its index entry must be in memory.
     #[inline]
@@ -59,7 +66,7 @@ impl Consumers {
         let may_copy = removal.is_displacement()
             && log
                 .time_of(sequence)
-                .is_some_and(|at| is_copied(removal, at, time));
+                .is_some_and(|at| is_copied(removal, at, self.arrival_time(time)));
         let mut keeping_up = Vec::new();
         let mut outputs = Vec::new();
         let mut is_in_flight = false;
@@ -122,7 +129,7 @@ impl Consumers {
         max_pending: usize,
         meter: &Meter,
     ) -> bool {
-        let may_copy = is_copied(removal, oldest.last_time, time);
+        let may_copy = is_copied(removal, oldest.last_time, self.arrival_time(time));
         let mut pending_count = 0;
         let is_allowed = self.iter().all(|consumer| {
             let pending = consumer.pending_up_to(oldest.last);

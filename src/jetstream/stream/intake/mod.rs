@@ -297,8 +297,8 @@ impl Intake<'_> {
     /// Like [`Intake::accept_transformed`], for a mirrored message, which keeps the timestamp that
     /// it has in its origin.
     ///
-    /// `origin_time` replaces the wall clock during the whole call, so it is also the time of the
-    /// checks, and of the removals that the message causes.
+    /// The checks use `origin_time` too. The removals that the message causes are dated by this
+    /// server's clock, because alerts cover only recent losses.
     #[inline]
     pub(super) fn accept_mirrored(
         &mut self,
@@ -306,9 +306,9 @@ impl Intake<'_> {
         quota: &Quota,
         origin_time: u64,
     ) -> Result<(), NotAccepted> {
-        let wall = std::mem::replace(&mut self.core.time.wall, origin_time.min(i64::MAX as u64));
+        self.core.consumers.origin_time = Some(origin_time.min(i64::MAX as u64));
         let result = self.accept_transformed(message, quota, MessageOrigin::Mirror);
-        self.core.time.wall = wall;
+        self.core.consumers.origin_time = None;
         result.map(drop)
     }
 
@@ -324,7 +324,7 @@ impl Intake<'_> {
             consumers: &self.core.consumers,
             shortages: &self.core.shortages,
             quota,
-            now: self.core.time.wall,
+            now: self.core.consumers.arrival_time(self.core.time),
         }
     }
 
