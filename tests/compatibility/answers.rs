@@ -137,6 +137,20 @@ fn all_servers_forget_the_requests_of_one_that_has_restarted() {
     await_errors(&cluster, 0);
 }
 
+#[test]
+fn a_cluster_counts_an_oversized_get_once() {
+    let cluster = Cluster::start(Launch::trunkline(1), 3);
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    client.add_stream("S", r#""num_replicas":3"#);
+
+    let oversized = " ".repeat(300_000);
+    assert!(client.api("STREAM.MSG.GET.S", &oversized)["error"].is_object());
+    eventually("the page counts the creation and the get", || {
+        let page = cluster[0].page("/jsz?accounts=1")["account_details"][0]["api"].take();
+        require(page["total"] == 2 && page["errors"] == 1, page)
+    });
+}
+
 fn with_source(start: &str) -> String {
     format!(r#"{{"name":"O","sources":[{{"name":"S","opt_start_time":"{start}"}}]}}"#)
 }

@@ -3,6 +3,7 @@
 //! streams) has one `Responder`. *Control path.*
 
 use super::audit::{self, AuditedRequest, PendingAudits};
+use super::requests::oversized_request_error;
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
 use crate::api::{ApiCounts, Call, Kind, Server, may_add_history};
 use crate::consumer::{Interest, Moment, Status};
@@ -162,6 +163,14 @@ impl Responder {
     pub(super) fn reject(&mut self, call: &Call<'_>, reply: &[u8], error: ApiError) {
         self.count_rejections(call, 1);
         self.respond_to_call(Some(call), reply, b"", &error_response(call, error));
+    }
+
+    /// Rejects a request that is too large. It counts as one request, whatever its kind.
+    pub(super) fn reject_oversized(&mut self, call: &Call<'_>, reply: &[u8]) {
+        self.requests.total += 1;
+        self.requests.errors += 1;
+        let payload = error_response(call, oversized_request_error());
+        self.respond_to_call(Some(call), reply, b"", &payload);
     }
 
     pub(super) fn count_rejections(&mut self, call: &Call<'_>, count: u64) {

@@ -20,7 +20,7 @@ use super::Location;
 use super::backlog::{BACKLOG_BYTES_MAX, Backlog};
 use super::failed::OFFLINE_STATUS;
 use super::interests::{Interests, api_patterns};
-use super::requests::{REQUEST_BYTES_MAX, oversized_request_error, parse_call};
+use super::requests::{REQUEST_BYTES_MAX, parse_call};
 use super::responder::Responder;
 use crate::api::{Call, Handler, Kind, Server};
 use crate::capacity::AccountCapacity;
@@ -31,7 +31,7 @@ use crate::errors::{ApiError, STREAM_OFFLINE, STREAM_TOO_MANY_REQUESTS};
 use crate::host::messages::{ForwardReason, ForwardedRequest, StreamChange, ToFrontend, ToHost};
 use crate::ids::StreamId;
 use crate::interest::InterestId;
-use crate::stream::{Publication, error_response};
+use crate::stream::Publication;
 use stats_query::StatsQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -175,7 +175,7 @@ impl Frontend {
             return self.responder.respond(message.reply, OFFLINE_STATUS, b"");
         }
         if message.payload.len() > REQUEST_BYTES_MAX {
-            return self.reject_oversized(&call, message.reply);
+            return self.responder.reject_oversized(&call, message.reply);
         }
 
         let audited = self.responder.audit_client(&call, message, clients);
@@ -191,14 +191,6 @@ impl Frontend {
         } else {
             self.reject_busy(message);
         }
-    }
-
-    fn reject_oversized(&mut self, call: &Call<'_>, reply: &[u8]) {
-        self.responder.requests.total += 1;
-        self.responder.requests.errors += 1;
-        let payload = error_response(call, oversized_request_error());
-        self.responder
-            .respond_to_call(Some(call), reply, b"", &payload);
     }
 
     /// Rejects a request because a queue is full.

@@ -22,7 +22,7 @@ use crate::host::context::HostContext;
 use crate::host::frontend::REQUEST_PATTERNS;
 use crate::host::interests::{InterestKind, SubscriptionRole, api_patterns};
 use crate::host::messages::ForwardedRequest;
-use crate::host::requests::{REQUEST_BYTES_MAX, oversized_request_error};
+use crate::host::requests::REQUEST_BYTES_MAX;
 use crate::host::responder::Responder;
 use crate::host::slot::StreamSlot;
 use crate::host::table::StreamTable;
@@ -360,10 +360,7 @@ impl Relay<'_> {
             return;
         };
         if message.payload.len() > REQUEST_BYTES_MAX {
-            self.responder.requests.total += 1;
-            return self
-                .responder
-                .reject(&call, message.reply, oversized_request_error());
+            return self.responder.reject_oversized(&call, message.reply);
         }
 
         let mut request = Box::new(ClientRequest {
