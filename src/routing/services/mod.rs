@@ -492,6 +492,7 @@ impl Services {
     ) {
         let id = self.event_id();
         let json = measurement.metric(&id, outcome, router.now(), self.wall);
+        router.charge(json.len() * cost::JSON_BYTE);
         self.publish_server_message(router, exporter, measurement.subject.as_bytes(), b"", &json);
     }
 

@@ -7,6 +7,7 @@ use crate::lanes::{self, Item, Lanes, Sender};
 use crate::router::{OutboxLimits, Published};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::budget::Budget;
 use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 use trunkline_base::limits::CROSSINGS_STEPS_MAX;
 use trunkline_base::limits::{ACCOUNT_RESPONSES_BYTES_MAX, IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX};
@@ -247,6 +248,30 @@ fn expensive_measurements_count_among_the_bytes_of_awaited_responses() {
     let is_taken = |_: &usize| publish(&mut shard, AccountId::GLOBAL, "a", "r");
     let taken = (0..2 * most).take_while(is_taken).count();
     assert!((most * 9 / 10..=most).contains(&taken), "{taken}");
+}
+
+#[test]
+fn reporting_a_timeout_is_charged_to_the_budget() {
+    let mut list = chain_of(1, ResponseKind::Singleton);
+    if let ExportKind::Service { latency, .. } = &mut list[1].exports[0].kind {
+        *latency = Some(model::ServiceLatency {
+            sampling: model::Sampling::Percent(100),
+            subject: "m".to_owned(),
+        });
+    }
+    let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
+    let mut shard = shard(lanes::build(1, 1).remove(0), &accounts);
+    subscribe(&mut shard, RESPONDER, account_id(1), "a");
+    for reply in ["in.1", "in.2"] {
+        assert!(publish(&mut shard, AccountId::GLOBAL, "a", reply));
+    }
+
+    // The budget covers the lookups of an expiry, but not the JSON of its report.
+    let Shard { router, services } = &mut shard;
+    router.set_now(MonoTime::ZERO.after(Duration::from_secs(60)));
+    router.set_budget(Budget::with_steps(300));
+    services.expire(router);
+    assert_eq!(services.pending_response_count(), 1);
 }
 
 #[test]
