@@ -2,6 +2,7 @@
 
 use super::rules::Alert;
 use crate::context::MonitorContext;
+use crate::events::pluralize;
 
 const DAY_SECONDS: i64 = 86_400;
 /// How long before the expiry an alert is raised, and when it becomes critical.
@@ -88,7 +89,7 @@ fn expiry_alert(kind: &'static str, start: Option<i64>, end: i64, now: i64) -> O
     let text = match left.div_euclid(DAY_SECONDS) {
         ..0 => "has expired".to_owned(),
         0 => "expires within a day".to_owned(),
-        days => format!("expires in {days} days"),
+        days => format!("expires in {}", pluralize(days.unsigned_abs(), "day")),
     };
 
     if left < CRITICAL_SECONDS.min(lifetime / CRITICAL_DIVISOR) {
@@ -97,5 +98,23 @@ fn expiry_alert(kind: &'static str, start: Option<i64>, end: i64, now: i64) -> O
         Some(Alert::warning(kind, text))
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_counts_whole_days() {
+        for (left, expected) in [
+            (-1, "has expired"),
+            (DAY_SECONDS - 1, "expires within a day"),
+            (DAY_SECONDS, "expires in 1 day"),
+            (2 * DAY_SECONDS, "expires in 2 days"),
+        ] {
+            let alert = expiry_alert("token", None, left, 0).expect("an alert");
+            assert_eq!(alert.text, expected);
+        }
     }
 }

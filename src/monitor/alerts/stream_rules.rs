@@ -198,8 +198,8 @@ fn damaged_files(info: &StreamInfo) -> Option<Alert> {
     if bytes == 0 {
         return None;
     }
-    let text =
-        format!("has {bytes} damaged bytes in its files, so removed messages may have come back");
+    let damage = pluralize(bytes, "damaged byte");
+    let text = format!("has {damage} in its files, so removed messages may have come back");
     Some(Alert::warning("damaged_files", text))
 }
 
