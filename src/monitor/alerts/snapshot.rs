@@ -672,6 +672,8 @@ impl Snapshot {
                 if data.trend.len() == TREND_POINTS {
                     data.trend.pop_front();
                 }
+                // A clone has no spare capacity, so a push alone would double it.
+                data.trend.reserve_exact(1);
                 data.trend.push_back([time, to_u32(data.lag())]);
             }
 

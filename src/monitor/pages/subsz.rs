@@ -147,12 +147,11 @@ impl<'a> SubscriptionDetail<'a> {
         subscription: &RemoteSubscription,
     ) -> SubscriptionDetail<'a> {
         let account = context.account_name(subscription.account);
-        let subject = text(&subscription.pattern);
-        let qgroup = text(&subscription.queue);
-        let sid = format!("R {account} {subject} {qgroup}");
+        let detail = SubscriptionDetail::from_gateway(link, subscription);
+        let sid = format!("R {account} {} {}", detail.subject, detail.qgroup);
         SubscriptionDetail {
             sid: sid.trim_end().to_owned(),
-            ..SubscriptionDetail::from_gateway(link, subscription)
+            ..detail
         }
     }
 
