@@ -83,21 +83,28 @@ fn dispatch(
         downgrade::run(Path::new(directory), keys, target, report)
     };
 
-    let has_invalid_operand = args
-        .iter()
-        .any(|arg| arg.is_empty() || arg.starts_with('-'));
+    // `--to` is the only flag that may be left among the operands.
+    let is_operand = |arg: &str| !arg.is_empty() && !arg.starts_with('-');
+    if let ["downgrade", directory, "--to", release] | ["downgrade", "--to", release, directory] =
+        args[..]
+        && !has_conversion_flags
+        && is_operand(directory)
+    {
+        return downgrade(directory, release, report);
+    }
+    if !args.iter().copied().all(is_operand) {
+        return Err(usage_error());
+    }
+
+    if let [command @ ("import" | "export"), from, to] = args[..] {
+        conversion.is_export = command == "export";
+        return conversion.copy(Path::new(from), Path::new(to), report);
+    }
+    if has_conversion_flags {
+        return Err(usage_error());
+    }
+
     match args[..] {
-        ["downgrade", directory, "--to", release] | ["downgrade", "--to", release, directory]
-            if !has_conversion_flags && !directory.is_empty() && !directory.starts_with('-') =>
-        {
-            downgrade(directory, release, report)
-        }
-        _ if has_invalid_operand => Err(usage_error()),
-        [command @ ("import" | "export"), from, to] => {
-            conversion.is_export = command == "export";
-            conversion.copy(Path::new(from), Path::new(to), report)
-        }
-        _ if has_conversion_flags => Err(usage_error()),
         ["check", directory] => check::run(Path::new(directory), keys, report),
         ["repair", directory] => repair::run(Path::new(directory), keys, report),
         ["detach", directory] => detach::run(Path::new(directory), keys, report),

@@ -133,19 +133,30 @@ impl SessionStore {
 
     fn handle_request(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
         let core = &mut self.core;
-        let connections = &mut self.connections;
+        let subscriptions = &mut self.connections.subscriptions;
         match request {
             Request::TransferSession { from, transferred } => {
-                receive_session(core, &mut connections.subscriptions, from, &transferred, io)
+                receive_session(core, subscriptions, from, &transferred, io)
             }
             Request::TransferRetained { from, content } => {
                 receive_retained(core, from, content, io)
             }
             Request::Given { from } => finish_transfer(core, from, io),
             Request::PassBarrier {} => core.leases.barriers.handle_pass(agent),
+            _ => self.handle_serving_request(agent, request, io),
+        }
+    }
 
-            // Only a serving store handles the requests below.
-            _ if !core.partition.is_serving() => {}
+    /// Handles a request that only a serving store accepts.
+    #[inline]
+    fn handle_serving_request(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
+        let core = &mut self.core;
+        let connections = &mut self.connections;
+        if !core.partition.is_serving() {
+            return;
+        }
+
+        match request {
             Request::Join { claim, join } => {
                 connections.handle_claim(core, agent, claim, Some(&join), Arrival::New, io)
             }
@@ -200,6 +211,10 @@ impl SessionStore {
             | Request::Done { token, .. }
             | Request::Resume { token }
             | Request::Drained { token, .. } => self.handle_session_request(token, request, io),
+            Request::TransferSession { .. }
+            | Request::TransferRetained { .. }
+            | Request::Given { .. }
+            | Request::PassBarrier {} => unreachable!("`handle_request` handles these itself"),
         }
     }
 
@@ -249,7 +264,7 @@ impl SessionStore {
                 return core.sessions.wake(key);
             }
             Request::Drained { .. } => return core.sessions.handle_drained(key),
-            _ => unreachable!("`handle_request` passes only the requests above"),
+            _ => unreachable!("`handle_serving_request` passes only the requests above"),
         };
         core.respond(key, reason);
     }
