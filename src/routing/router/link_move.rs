@@ -57,8 +57,15 @@ struct MovingLink {
     kind: LinkKind,
     /// Set for a leaf node.
     account: Option<AccountId>,
-    has_left: bool,
+    side: Side,
     dirty: DirtyInterest,
+}
+
+/// This shard's role in a link's migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Side {
+    OldShard,
+    NewShard,
 }
 
 /// The names for which a link may have a wrong weight, each with whether it may need to be
@@ -117,12 +124,25 @@ impl DirtyInterest {
         self.0.is_empty()
     }
 
-    fn add(&mut self, key: ChangedInterestKey, may_be_stale: bool) {
-        *self.0.entry(key).or_default() |= may_be_stale;
+    /// Adds a name. Once a name may be withdrawn, it stays so.
+    fn add(&mut self, key: ChangedInterestKey, may_withdraw: bool) {
+        *self.0.entry(key).or_default() |= may_withdraw;
+    }
+
+    /// Adds a name that is withdrawn if its weight turns out to be 0.
+    fn add_withdrawable(&mut self, key: ChangedInterestKey) {
+        self.0.insert(key, true);
     }
 }
 
 impl MovingLink {
+    /// Records a change that this shard has seen. A change that only the old shard has seen allows
+    /// no withdrawal, because it may be an addition that has yet to reach the new shard.
+    fn record_change(&mut self, key: ChangedInterestKey) {
+        let may_withdraw = self.side == Side::NewShard;
+        self.dirty.add(key, may_withdraw);
+    }
+
     fn receives_client_interest(&self, account: AccountId) -> bool {
         self.kind.receives_interest_from(InterestSource::Clients)
             && self
@@ -146,7 +166,7 @@ impl MovingLinks {
     pub(super) fn has_left(&self, slot: Slot) -> bool {
         self.entries
             .iter()
-            .any(|entry| entry.slot == slot && entry.has_left)
+            .any(|entry| entry.slot == slot && entry.side == Side::OldShard)
     }
 
     /// Records a change in this server's client subscriptions for `entry`.
@@ -154,7 +174,7 @@ impl MovingLinks {
     pub(super) fn record_client_change(&mut self, entry: AnnouncedPattern<'_>) {
         for moving in &mut self.entries {
             if moving.receives_client_interest(entry.account) {
-                moving.dirty.add(client_key(entry), !moving.has_left);
+                moving.record_change(client_key(entry));
             }
         }
     }
@@ -167,7 +187,7 @@ impl MovingLinks {
     /// Records that the interest tables changed the weight of `key` for a link.
     pub(super) fn record_change(&mut self, slot: Slot, key: ChangedInterestKey) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.slot == slot) {
-            entry.dirty.add(key, !entry.has_left);
+            entry.record_change(key);
         }
     }
 
@@ -199,25 +219,24 @@ impl MovingLinks {
 
 impl Links {
     /// Starts recording changed names for a link.
-    fn start_move(&mut self, link: &OpenLink, has_left: bool) {
+    fn start_move(&mut self, link: &OpenLink, side: Side) {
         let mut moving = MovingLink {
             slot: link.id.slot,
             kind: link.kind,
             account: link.leaf_identity().map(|(account, _)| account),
-            has_left,
+            side,
             dirty: DirtyInterest::default(),
         };
 
-        if !has_left {
+        if side == Side::NewShard {
             self.mark_deferred_withdrawals(&mut moving);
         }
         if link.kind == LinkKind::Spoke
             && let Some(account) = moving.account
         {
             for reply in self.reply_routes_in(account) {
-                moving
-                    .dirty
-                    .add(ChangedInterestKey::new(account, reply, None), true);
+                let key = ChangedInterestKey::new(account, reply, None);
+                moving.dirty.add_withdrawable(key);
             }
         }
 
@@ -229,7 +248,7 @@ impl Links {
     fn mark_deferred_withdrawals(&self, link: &mut MovingLink) {
         for entry in self.deferred_withdrawals() {
             if link.receives_client_interest(entry.account) {
-                link.dirty.add(client_key(entry), true);
+                link.dirty.add_withdrawable(client_key(entry));
             }
         }
     }
@@ -280,7 +299,7 @@ pub fn detach_link(router: &mut Router, slot: Slot, link_interest: &LinkInterest
         .get(slot)
         .expect("the caller has checked that the link exists and is movable")
         .clone();
-    router.links.start_move(&link, true);
+    router.links.start_move(&link, Side::OldShard);
 
     MovedLink {
         layer: link_interest.layer(),
@@ -373,7 +392,7 @@ impl Router {
         link.dropped = 0;
         let directory_entry = link.for_directory();
         self.add_synced_link(link, refresh);
-        self.links.start_move(&directory_entry, false);
+        self.links.start_move(&directory_entry, Side::NewShard);
 
         // The two shards may differ in an account's implicit interest, so the difference is resent.
         if let Some((account, _)) = directory_entry.leaf_identity() {
@@ -421,8 +440,8 @@ impl Links {
         if let Some(link) = self.get_mut(slot) {
             link.dropped += remainder.dropped;
         }
-        for (key, may_be_stale) in self.moving.take_dirty(slot).0 {
-            remainder.dirty.add(key, may_be_stale);
+        for (key, may_withdraw) in self.moving.take_dirty(slot).0 {
+            remainder.dirty.add(key, may_withdraw);
         }
         remainder.dirty
     }
@@ -430,9 +449,9 @@ impl Links {
 
 /// Sends a link the current weight of the next name in `dirty`.
 pub fn resend_changed_interest(router: &mut Router, slot: Slot, dirty: &mut DirtyInterest) {
-    if let Some((key, may_be_stale)) = dirty.0.pop_first() {
+    if let Some((key, may_withdraw)) = dirty.0.pop_first() {
         let origin = key.origin.as_deref();
-        interest_updates::send_weight(router, slot, key.account, &key.name, origin, may_be_stale);
+        interest_updates::send_weight(router, slot, key.account, &key.name, origin, may_withdraw);
     }
 }
 
