@@ -27,11 +27,15 @@ const DIALS_MAX: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff for a configured target, as in nats-server.
 const CONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Maximum backoff for learnt targets during their first minute of failures. It is also the minimum
-/// delay for any target after a rejection.
+/// Maximum backoff for a learnt target during [`EARLY_PERIOD`].
 const EARLY_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// How long after its first failure a learnt target is still retried quickly.
+const EARLY_PERIOD: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-const MINUTE: Duration = Duration::from_secs(60);
+/// Minimum delay for any target after a rejection.
+const REJECTED_DELAY_MIN: Duration = Duration::from_secs(5);
+/// Minimum interval between two errors that are logged for a target.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a failing learnt target is retried, unless `connect_retries` sets a count.
 pub(super) const LEARNT_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a server that has never responded may be unreachable before that is logged as an error.
@@ -208,6 +212,10 @@ impl Dials {
         });
     }
 
+    pub(super) fn configured(&self) -> impl Iterator<Item = &Target> {
+        self.targets.iter().filter(|target| target.is_configured())
+    }
+
     fn learnt(&self) -> impl Iterator<Item = &Target> {
         self.targets.iter().filter(|target| !target.is_configured())
     }
@@ -217,8 +225,7 @@ impl Dials {
     }
 
     pub(super) fn is_configured(&self, server: &str) -> bool {
-        let mut targets = self.targets.iter();
-        targets.any(|target| target.is_configured() && target.is_for(server))
+        self.configured().any(|target| target.is_for(server))
     }
 
     /// The dial in flight that has requested `slot` from `server`.
@@ -369,31 +376,26 @@ impl Dials {
         let failing_for = now.since(failures.since);
 
         // Schedule the retry.
-        let backoff_max = if is_configured && !options.connect_backoff {
-            CONFIGURED_BACKOFF_MAX
-        } else if !is_configured && failing_for < MINUTE {
-            EARLY_BACKOFF_MAX
-        } else {
-            BACKOFF_MAX
-        };
+        let backoff_max = backoff_max_for(target.origin, failing_for, options);
         // Decorrelated jitter, so that servers that failed together do not retry together.
         failures.delay =
             random_between(&mut self.rng, BACKOFF_MIN, failures.delay * 3).min(backoff_max);
         let is_rejected = matches!(failure, DialFailure::Rejected(_));
         let mut delay = failures.delay;
         if is_rejected {
-            delay = delay.max(EARLY_BACKOFF_MAX);
+            delay = delay.max(REJECTED_DELAY_MIN);
         }
         target.state = State::Due(now.after(delay));
 
-        // Log an error at most once per minute.
+        // Log an error at most once per interval.
         let grace = match target.server_id {
             Some(_) => CROSSED_DIAL_GRACE,
             None => STARTUP_GRACE,
         };
         let is_error = is_rejected || is_configured && failing_for >= grace;
+        let logged_at = failures.logged_at;
         let mut level = Level::Debug;
-        if is_error && failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE) {
+        if is_error && logged_at.is_none_or(|at| now.since(at) >= LOG_INTERVAL) {
             failures.logged_at = Some(now);
             level = Level::Error;
         }
@@ -401,12 +403,7 @@ impl Dials {
         let url = &target.url;
         let text = format!("Error trying to connect to route {url} (attempt {count}): {reason}");
 
-        // A learnt target is eventually dropped.
-        let gives_up = match options.connect_retries {
-            0 => failing_for >= LEARNT_RETRY_TIMEOUT,
-            retries => count > retries,
-        };
-        if gives_up && !is_configured {
+        if !is_configured && should_give_up(count, failing_for, options) {
             self.targets.remove(index);
         }
         Some(Record::new(level, text))
@@ -430,6 +427,26 @@ impl Target {
     /// Whether the last dial failed.
     pub(super) fn is_failing(&self) -> bool {
         self.failures.is_some()
+    }
+}
+
+/// The maximum backoff of a target whose dials have been failing for `failing_for`.
+fn backoff_max_for(origin: TargetOrigin, failing_for: Duration, options: &Cluster) -> Duration {
+    match origin {
+        TargetOrigin::Configured if options.connect_backoff => BACKOFF_MAX,
+        TargetOrigin::Configured => CONFIGURED_BACKOFF_MAX,
+        TargetOrigin::Gossip(_) | TargetOrigin::Inbound if failing_for < EARLY_PERIOD => {
+            EARLY_BACKOFF_MAX
+        }
+        TargetOrigin::Gossip(_) | TargetOrigin::Inbound => BACKOFF_MAX,
+    }
+}
+
+/// Whether a learnt target is dropped after `failure_count` consecutive failures.
+fn should_give_up(failure_count: u32, failing_for: Duration, options: &Cluster) -> bool {
+    match options.connect_retries {
+        0 => failing_for >= LEARNT_RETRY_TIMEOUT,
+        retries => failure_count > retries,
     }
 }
 

@@ -70,12 +70,10 @@ impl Membership {
             return Err(DialFailure::NotNeeded);
         }
 
-        // If the other server's cluster name is generated and loses to this server's, it adopts
-        // this server's name when it reads `CONNECT`.
+        // If the other server's cluster name yields, that server adopts this one's when it reads
+        // `CONNECT`.
         let local = &self.setup.local_info;
-        let peer_adopts_our_name =
-            info.cluster_dynamic && (!local.cluster_dynamic || info.cluster < local.cluster);
-        if !peer_adopts_our_name {
+        if !yields_cluster_name(info, &local.cluster, local.cluster_dynamic) {
             self.reconcile_cluster_name(&info.cluster, info.cluster_dynamic, now)?;
         }
 
@@ -146,8 +144,7 @@ impl Membership {
         self.schedule_dials(now);
     }
 
-    /// Reconciles another server's cluster name with this one's. A generated name yields to a
-    /// configured one, and to a generated one that sorts later.
+    /// Reconciles another server's cluster name with this one's.
     ///
     /// # Errors
     /// If the names differ, and this server keeps its own.
@@ -161,10 +158,7 @@ impl Membership {
         if remote_name == local.cluster {
             return Ok(());
         }
-        if !local.cluster_dynamic
-            || remote_name.is_empty()
-            || is_dynamic && *remote_name < *local.cluster
-        {
+        if remote_name.is_empty() || !yields_cluster_name(local, remote_name, is_dynamic) {
             return Err(Rejection::ClusterName {
                 remote_name: remote_name.to_owned(),
                 local_name: local.cluster.clone(),
@@ -311,6 +305,12 @@ impl Membership {
             ..handshake.into_link_info(link, None)
         }
     }
+}
+
+/// Whether `server` gives up its cluster name for another server's. A generated (*dynamic*) name
+/// yields to a configured one, and to a generated one that sorts later.
+fn yields_cluster_name(server: &RouteInfo, other_name: &str, is_other_dynamic: bool) -> bool {
+    server.cluster_dynamic && (!is_other_dynamic || server.cluster.as_str() < other_name)
 }
 
 impl Handshake {

@@ -73,21 +73,21 @@ impl Membership {
         let index = info.route_pool_idx;
         let quoted = go_quote(account);
 
-        let slot = match (self.pool_size(info), account.is_empty()) {
-            (None, true) => Ok(RouteSlot::Pooled(0)),
-            (None, false) => Err(format!(
+        let slot = match (self.pool_size(info), account.as_str()) {
+            (None, "") => Ok(RouteSlot::Pooled(0)),
+            (None, _) => Err(format!(
                 "Not possible to have a dedicated route for account {quoted} between those servers"
             )),
-            (Some(size), true) => match u16::try_from(index) {
+            (Some(size), "") => match u16::try_from(index) {
                 Ok(index) if index < size => Ok(RouteSlot::Pooled(index)),
                 _ => Err(format!(
                     "Invalid route pool index: {index} - pool size is {size}"
                 )),
             },
-            (Some(_), false) if self.pins.all.contains(account) => {
+            (Some(_), _) if self.pins.all.contains(account) => {
                 Ok(RouteSlot::Pinned(account.clone()))
             }
-            (Some(_), false) => Err(format!("No route for account {quoted}")),
+            (Some(_), _) => Err(format!("No route for account {quoted}")),
         };
         slot.map_err(Rejection::Violation)
     }

@@ -99,12 +99,7 @@ impl Membership {
         };
 
         // Add the configured routes that are incomplete.
-        for target in self
-            .dials
-            .targets
-            .iter()
-            .filter(|target| target.is_configured())
-        {
+        for target in self.dials.configured() {
             status.is_synced &= !target.is_pending();
             let server = target.server_id.as_ref();
             let is_linked = server.is_some_and(|server| self.remotes.contains_key(server));
