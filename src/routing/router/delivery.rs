@@ -646,15 +646,12 @@ impl<W: Watch> Delivering<'_, W> {
 
             // Draw a member from the whole server, and try this shard if the member is here.
             let member_index = self.rng.below(group.weight.max(1));
-            let is_served = match group.link_weight {
-                0 => {
-                    member_index < group.local_count
-                        && self.deliver_to_member(envelope, fanout, group, member_index)
-                }
-                _ => {
-                    member_index < group.local_weight()
-                        && self.pick_local(envelope, fanout, group_index, member_index)
-                }
+            let is_served = if group.link_weight == 0 {
+                member_index < group.local_count
+                    && self.deliver_to_member(envelope, fanout, group, member_index)
+            } else {
+                member_index < group.local_weight()
+                    && self.pick_local(envelope, fanout, group_index, member_index)
             };
             if is_served {
                 reached = true;

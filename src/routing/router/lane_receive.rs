@@ -89,7 +89,11 @@ impl Router {
 
         let is_filtered =
             delivering.watch.shown_subject().is_some() && forwarded.plain && answer.is_filtered();
+
+        // On the first pass, an answer with hops was handled above.
         let has_response_hop = |hops: &[Hop]| hops.contains(&Hop::Response);
+        let is_response =
+            !IS_FIRST && forwarded.plain && answer.hops().is_some_and(has_response_hop);
 
         // With links, plain subscriptions and picks are served together, because a link must get
         // them in one line. This branch and the one below each count `dropped_interest_gone` and
@@ -99,7 +103,6 @@ impl Router {
                 reached,
                 processed: count,
             } = delivering.receive_for_links(&envelope, forwarded, answer, budget);
-            let is_response = forwarded.plain && answer.hops().is_some_and(has_response_hop);
 
             // A link may have to reject a message that arrived on another link. The sending shard
             // cannot know that, so it is not counted as lost interest.
@@ -133,13 +136,11 @@ impl Router {
 
         // Deliver to the plain subscriptions.
         let mut count = forwarded.uniform.count;
-        let mut is_response = false;
         let mut has_no_recipient = false;
         if forwarded.plain {
             let RouteCounts { reached, processed } =
                 delivering.route_local(&envelope, answer, budget);
             count = processed;
-            is_response = !IS_FIRST && answer.hops().is_some_and(has_response_hop);
 
             let is_dropped = reached < count && !is_response && !is_filtered;
             if is_dropped

@@ -207,11 +207,8 @@ impl Links {
     pub fn other_shards_with(&self, kind: LinkKind) -> ShardSet {
         let mut shards = ShardSet::EMPTY;
         for location in &self.directory.routes_and_gateways {
-            if self
-                .directory
-                .get(*location)
-                .is_some_and(|link| link.kind == kind)
-            {
+            let link = self.directory.get(*location);
+            if link.is_some_and(|link| link.kind == kind) {
                 shards.insert(location.shard);
             }
         }

@@ -23,7 +23,9 @@ impl<W: Watch> Delivering<'_, W> {
     /// Writes as many of the messages to a link as fit. For a route, `origin` is the cluster of the
     /// leaf node that sent them. Returns whether the link exists.
     ///
-    /// The steps share one function so that the link is looked up only once.
+    /// The steps share one function so that the link is looked up only once. Two fast paths repeat
+    /// its limits and its accounting for routes: `write_to_route` in `delivery_batch`, and
+    /// `write_publish_batch` in `publish_batch`.
     pub(super) fn write_to_link<'p>(
         &mut self,
         envelope: &Envelope<'_>,

@@ -24,7 +24,7 @@ mod writer;
 mod tests;
 
 use super::{Router, Sender};
-use crate::interest::{CacheHint, Fanout, Recipients, RemoteStream, Scope, SubscriptionId};
+use crate::interest::{CacheHint, Recipients, RemoteStream, Scope, SubscriptionId};
 use crate::links::LinkKind;
 use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::{ShardId, Slot};
@@ -253,21 +253,13 @@ impl Destination {
                 Some(shard) if shards.len() == 1 => Destination::Shard(shard),
                 _ => Destination::SlowPath,
             },
-            Recipients::Many(fanout) => {
-                sole_link(fanout).map_or(Destination::SlowPath, Destination::Route)
-            }
+            // A request for a stream must be logged, which only the general path does.
+            Recipients::Many(fanout) => match fanout.sole_link() {
+                Some(slot) if fanout.remote_stream == RemoteStream::None => {
+                    Destination::Route(slot)
+                }
+                _ => Destination::SlowPath,
+            },
         }
-    }
-}
-
-/// The link with plain subscriptions, if there is no other recipient and no stream behind it.
-fn sole_link(fanout: &Fanout) -> Option<Slot> {
-    let has_others = !fanout.targets.is_empty()
-        || !fanout.groups.is_empty()
-        || !fanout.shards.is_empty()
-        || fanout.hops.is_some();
-    match fanout.links[..] {
-        [slot] if !has_others && fanout.remote_stream == RemoteStream::None => Some(slot),
-        _ => None,
     }
 }

@@ -234,6 +234,7 @@ impl Router {
         }
     }
 
+    /// The fast path of `Delivering::write_to_link`, whose limits and accounting it must match.
     #[inline(never)]
     fn write_to_route(
         &mut self,

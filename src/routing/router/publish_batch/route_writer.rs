@@ -66,6 +66,9 @@ impl Delivering<'_, Unwatched> {
     /// Writes all messages, if the route accepts them unchanged and no publisher is throttled for a
     /// stream. Returns whether it did. A batch's subjects are known to contain no spaces or control
     /// characters.
+    ///
+    /// This is a fast path of [`Delivering::write_to_link`], whose limits and accounting it must
+    /// match.
     fn write_publish_batch(
         &mut self,
         slot: Slot,

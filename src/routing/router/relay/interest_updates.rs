@@ -313,10 +313,8 @@ impl Links {
                 (change.source == InterestSource::Spoke, change.origin)
             } else {
                 let is_in_account = link.leaf_identity().is_none_or(|(own, _)| own == account);
-                (
-                    is_in_account && link.as_recipient().is_affected_by(change),
-                    None,
-                )
+                let is_affected = is_in_account && link.as_recipient().is_affected_by(change);
+                (is_affected, None)
             };
             if is_affected {
                 let key = ChangedInterestKey::new(account, change.name.into(), origin.cloned());
