@@ -296,6 +296,7 @@ impl Services {
         let hash = server_hash_in(subject).unwrap_or_default();
         let destination = [LATENCY_PREFIX.as_bytes(), hash].concat();
         let system = accounts.system();
+        router.charge(json.len() * cost::JSON_BYTE);
         self.publish_server_message(router, system, &destination, b"", &json);
     }
 }
