@@ -126,6 +126,23 @@ enum LeaderLocation {
     Remote(usize),
 }
 
+/// The state of a server that cannot fit everything that its leaders have within its limit.
+struct Overrun {
+    storage: usize,
+    /// The server's [`ClusterFreeSpace::slack`], which is negative.
+    slack: i64,
+    extent: OverrunExtent,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OverrunExtent {
+    /// No more than [`ClusterFreeSpace::reserve`].
+    WithinReserve,
+    /// More than the reserve, but the disk has the space.
+    WithinDisk,
+    Unaffordable,
+}
+
 pub fn to_signed(bytes: u64) -> i64 {
     i64::try_from(bytes).map_or(UNLIMITED, |bytes| bytes.min(UNLIMITED))
 }
@@ -389,53 +406,86 @@ impl SpaceClaim {
             .map(PeerFreeSpace::peer)
     }
 
-    /// For a follower: whether it must stop at this server's limit. That is the case if this server
-    /// cannot fit everything that its leaders have, and a majority of the group has more free
-    /// space. The followers that a group needs therefore continue, and receive the acks and the
-    /// purge that follow the last messages.
+    /// For a follower: whether it must stop at this server's limit. It stops only if its group has
+    /// a majority without it. The followers that a group needs therefore continue, and receive the
+    /// acks and the purge that follow the last messages.
     ///
-    /// This member also continues, as far as its disk allows, in two other cases: the majority
-    /// without it would include a voter for whose server `is_lost` holds, or the group `wanted` has
-    /// no more members than there are voters, and needs this one for its majority.
+    /// `wanted` are the members that the group is changing to. `is_lost` holds for the servers
+    /// whose voters the group has lost.
     pub fn must_enforce_limit(
         &self,
         me: Peer,
         wanted: &[Peer],
         is_lost: impl Fn(Peer) -> bool,
     ) -> bool {
-        let slack = self.free_space.slack[self.storage].load(Relaxed);
-        let LeaderLocation::Remote(leader_slot) = self.leader else {
+        let Some(overrun) = self.find_overrun() else {
             return false;
         };
+        if overrun.extent == OverrunExtent::Unaffordable {
+            return self.has_majority_of(|other| overrun.is_better_off(other));
+        }
+
+        // This server can afford to continue, so the others must be a dependable majority.
+        self.has_majority_of(|other| overrun.is_better_off(other) && !is_lost(other.peer()))
+            && !self.is_needed_after_shrinking(me, wanted, &overrun)
+    }
+
+    /// For a follower: by how much its leaders' streams exceed this server's limit, if they do.
+    fn find_overrun(&self) -> Option<Overrun> {
+        let LeaderLocation::Remote(leader_slot) = self.leader else {
+            return None;
+        };
+        let free_space = &self.free_space;
+        let slack = free_space.slack[self.storage].load(Relaxed);
         // A leader that sends no reports would not report a purge either.
-        let leader = &self.free_space.table()[leader_slot];
-        if slack >= 0 || !leader.has_reported.load(Relaxed) {
+        if slack >= 0 || !free_space.table()[leader_slot].has_reported.load(Relaxed) {
+            return None;
+        }
+
+        let extent = if -slack <= free_space.reserve[self.storage].load(Relaxed) {
+            OverrunExtent::WithinReserve
+        } else if self.storage == FILES && free_space.disk_is_sufficient.load(Relaxed) {
+            OverrunExtent::WithinDisk
+        } else {
+            OverrunExtent::Unaffordable
+        };
+        Some(Overrun {
+            storage: self.storage,
+            slack,
+            extent,
+        })
+    }
+
+    /// Whether the other voters for whose servers `counts` holds are a majority by themselves.
+    fn has_majority_of(&self, counts: impl Fn(&PeerFreeSpace) -> bool) -> bool {
+        let voters = self.voters().filter(|server| server.is_none_or(&counts));
+        voters.count() >= self.majority
+    }
+
+    /// Whether the group is shrinking to `wanted`, and will then have no majority without `me`.
+    fn is_needed_after_shrinking(&self, me: Peer, wanted: &[Peer], overrun: &Overrun) -> bool {
+        let is_shrinking = wanted.len() <= self.voters().count();
+        if !is_shrinking || !wanted.contains(&me) {
             return false;
         }
 
-        let is_within_reserve = -slack <= self.free_space.reserve[self.storage].load(Relaxed);
-        let has_more_space = |other: &PeerFreeSpace| {
-            other.slack(self.storage) > slack + COMPARE_MARGIN
-                && !(is_within_reserve && other.is_down.load(Relaxed))
-        };
-        let can_continue = is_within_reserve
-            || self.storage == FILES && self.free_space.disk_is_sufficient.load(Relaxed);
+        let better_off = wanted
+            .iter()
+            .filter(|peer| **peer != me)
+            .map(|peer| self.free_space.for_peer(*peer))
+            .filter(|server| server.is_none_or(|other| overrun.is_better_off(other)));
+        better_off.count() < majority(wanted.len())
+    }
+}
 
-        // Count the voters that can form a majority without this member.
-        let better_voters = self.voters().filter(|server| {
-            server.is_none_or(|other| {
-                has_more_space(other) && !(can_continue && is_lost(other.peer()))
-            })
-        });
-
-        // The group that `wanted` describes may need this member for its majority.
-        let better_wanted = wanted.iter().filter(|peer| {
-            **peer != me && self.free_space.for_peer(**peer).is_none_or(has_more_space)
-        });
-        let will_be_needed = wanted.contains(&me) && better_wanted.count() < majority(wanted.len());
-
-        better_voters.count() >= self.majority
-            && !(can_continue && will_be_needed && wanted.len() <= self.voters().count())
+impl Overrun {
+    /// Whether `other` is in a better position than this server to store further messages.
+    fn is_better_off(&self, other: &PeerFreeSpace) -> bool {
+        // The reserve exists to stand in for a server that is down.
+        if self.extent == OverrunExtent::WithinReserve && other.is_down.load(Relaxed) {
+            return false;
+        }
+        other.slack(self.storage) > self.slack + COMPARE_MARGIN
     }
 }
 
