@@ -41,7 +41,28 @@ pub(crate) struct EndMark {
 pub(crate) const UNSYNCED_END: Salt = Salt(1);
 
 /// The value of the salt field in a progress mark.
-pub(crate) const PROGRESS: Salt = Salt(2);
+const PROGRESS: Salt = Salt(2);
+
+/// The occasion on which a mark was written, which its salt field encodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MarkKind {
+    /// The log ended at the mark.
+    Exact,
+    /// The log had come at least as far as the mark.
+    Progress,
+    /// Unsynced messages may be missing before the mark.
+    Unsynced,
+}
+
+impl MarkKind {
+    pub(crate) fn of(mark: &SegmentHeader) -> MarkKind {
+        match mark.salt {
+            PROGRESS => MarkKind::Progress,
+            UNSYNCED_END => MarkKind::Unsynced,
+            _ => MarkKind::Exact,
+        }
+    }
+}
 
 /// Maximum write attempts. The server is about to exit, so they follow each other immediately.
 const MAX_ATTEMPTS: u32 = 3;

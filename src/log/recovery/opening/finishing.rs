@@ -3,9 +3,10 @@
 
 use super::{LogOpener, OpenStep, OpenedLog};
 use crate::files::checkpointing::{Checkpoints, LogExtent, SMALL_LOG_BYTES};
-use crate::files::end::{EndMark, PROGRESS, UNSYNCED_END};
+use crate::files::end::{EndMark, MarkKind};
 use crate::files::manifests::MissingFile;
 use crate::format::file_op::{FileNumber, FilePosition};
+use crate::format::head::{PreviousSegment, SegmentHeader};
 use crate::format::manifest::{self, Manifest, SegmentStatus};
 use crate::log::Log;
 use crate::log::dropping::RemovalProgress;
@@ -34,7 +35,7 @@ impl LogOpener {
 
         // Complete the damage report.
         let pending_loss = self.find_lost_tail(&log);
-        self.apply_end_mark(&mut log, pending_loss.is_some());
+        self.apply_end_mark(&mut log, pending_loss.as_ref());
         self.compare_with_manifest(&mut log);
         self.report_suspect_states(&mut log);
         self.report.remove_lost(&removed);
@@ -49,6 +50,7 @@ impl LogOpener {
             files.eraser.add_recorded(location, 0);
         }
 
+        // A checkpoint is only trusted if the log still has everything that it describes.
         let segments = &log.messages.segments;
         let is_intact = self.report == DamageReport::default()
             && files
@@ -101,42 +103,44 @@ impl LogOpener {
     /// many.
     fn find_lost_tail(&self, log: &Log) -> Option<PendingLoss> {
         let mark = self.end_mark?;
-        let is_behind = log.messages.next < mark.base;
-        if mark.salt == UNSYNCED_END && is_behind {
-            return Some(PendingLoss {
+        match MarkKind::of(&mark) {
+            // The number is known, so `apply_end_mark` reports the sequences.
+            MarkKind::Exact => None,
+            MarkKind::Unsynced => (log.next < mark.base).then_some(PendingLoss {
                 cause: LossCause::PowerCut,
                 floor: 0,
-            });
+            }),
+            // A replica's mark dates from before it joined its group, which has the later messages.
+            MarkKind::Progress if self.states.contains_key(APPLIED_STATE) => None,
+            MarkKind::Progress => self.falls_short_of(&mark, log).then_some(PendingLoss {
+                cause: LossCause::Damage,
+                floor: mark.base.saturating_sub(1),
+            }),
+        }
+    }
+
+    /// Whether the log lacks something that was durable when the progress mark was written. Even if
+    /// that held no message, the batches after it may have.
+    fn falls_short_of(&self, mark: &SegmentHeader, log: &Log) -> bool {
+        let Some(marked) = mark.previous else {
+            return false;
+        };
+        if log.next < mark.base || log.segments.durable_end().file < marked.number {
+            return true;
         }
 
-        // A replica's mark dates from before it joined its group, which has the later messages.
-        if mark.salt != PROGRESS || self.states.contains_key(APPLIED_STATE) {
-            return None;
-        }
-
-        // Even if no message before the mark is missing, the batches after it may be.
-        let marked = mark.previous?;
+        // The messages and the marked file exist, but damage may have cut off its last commits.
         let last_segment = self.segment_starts.last().map(|start| start.file);
         let marked_end = FilePosition {
             file: marked.number,
             offset: marked.length,
         };
-        let is_commit_lost = self.last_commit_end < marked_end;
-        let is_cut = self.is_damaged && last_segment == Some(marked.number) && is_commit_lost;
-        let is_missing = log.segments.durable_end().file < marked.number;
-        if !is_behind && !is_cut && !is_missing {
-            return None;
-        }
-        Some(PendingLoss {
-            cause: LossCause::Damage,
-            floor: mark.base.saturating_sub(1),
-        })
+        self.is_damaged && last_segment == Some(marked.number) && self.last_commit_end < marked_end
     }
 
     /// Reports the file and the messages that should exist according to the end mark but do not,
-    /// and skips those sequences. With `has_lost_tail`, the stream skips them instead. Starts a new
-    /// segment if the last one cannot accept more records.
-    fn apply_end_mark(&mut self, log: &mut Log, has_lost_tail: bool) {
+    /// and skips those sequences. If there is a `pending_loss`, the stream skips them instead.
+    fn apply_end_mark(&mut self, log: &mut Log, pending_loss: Option<&PendingLoss>) {
         let open = log.segments.open();
         let last_file = (open.durable() > 0).then(|| open.number());
         let marked = self.end_mark.and_then(|mark| mark.previous);
@@ -149,7 +153,7 @@ impl LogOpener {
 
         if let Some(mark) = self.end_mark
             && log.next < mark.base
-            && !has_lost_tail
+            && pending_loss.is_none()
         {
             self.report.add_lost(log.next, mark.base);
             if missing.is_none() {
@@ -159,23 +163,14 @@ impl LogOpener {
             log.messages.last_time = mark.last_time;
         }
 
-        let next = log.next;
+        let lost_from = pending_loss.is_some().then_some(log.next);
         let files = log.files.as_mut().expect("the log uses file storage");
-        files.end_mark = EndMark::from_existing(self.end_mark, has_lost_tail.then_some(next));
+        files.end_mark = EndMark::from_existing(self.end_mark, lost_from);
 
-        // If the last segment is a compacted copy, its successors are lost, and nothing can be
-        // appended to it.
+        // Nothing can be appended to a damaged segment, or to one whose successors are lost. A
+        // compacted copy always had successors.
         if last_file.is_some() && (self.is_compacted || self.is_damaged || missing.is_some()) {
-            let mut file = files.names.next_file();
-            file.missing_previous = missing;
-            if let Some(missing) = missing {
-                files.manifests.missing.push(MissingFile {
-                    number: missing.number,
-                    next_file: file.number,
-                });
-            }
-            let segment = Segment::new(next, Some(file));
-            log.messages.segments.push_back(segment);
+            start_segment(log, missing);
         }
     }
 
@@ -186,24 +181,35 @@ impl LogOpener {
         self.suspect_states.gaps.push(gap);
     }
 
-    /// Reports files that the manifest lists but are missing, and empty files that exist but should
-    /// not.
+    /// Reports the differences between the manifest and the files, and hands it to the log.
     fn compare_with_manifest(&mut self, log: &mut Log) {
-        let files = log.files.as_mut().expect("the log uses file storage");
-        let segments = &log.messages.segments;
         let Some(mut manifest) = self.manifest.take() else {
             // A missing file must be recorded in a manifest, even if there is only one segment.
+            let files = log.files.as_mut().expect("the log uses file storage");
             let is_needed = !files.manifests.missing.is_empty();
             files.manifests.last_written = is_needed.then(Manifest::default);
             return;
         };
 
-        // If a later manifest was lost, files that this one needs may have been removed
-        // legitimately.
-        let is_latest_manifest = manifest.file == self.last_written
+        let is_latest = manifest.file == self.last_written
             && !self
                 .suspect_states
                 .has_loss_after(manifest::NAME, self.manifest_position);
+        self.report_listed_files(log, &manifest, is_latest);
+        self.report_unexpected_files(log, &manifest);
+
+        if !is_latest {
+            // No segment has this number, so the next batch writes a manifest.
+            manifest.file = FileNumber(0);
+        }
+        let files = log.files.as_mut().expect("the log uses file storage");
+        files.manifests.last_written = Some(manifest);
+    }
+
+    /// Reports the files that the manifest lists but that are missing, and their messages.
+    fn report_listed_files(&mut self, log: &mut Log, manifest: &Manifest, is_latest: bool) {
+        let files = log.files.as_mut().expect("the log uses file storage");
+        let segments = &log.messages.segments;
         for (&number, status) in &manifest.closed {
             // The file is missing if the first segment from its number on is a later one.
             let starts = &self.segment_starts;
@@ -212,8 +218,9 @@ impl LogOpener {
                 continue;
             };
             let next_file = match *status {
-                SegmentStatus::Needed if is_latest_manifest => successor.file,
+                SegmentStatus::Needed if is_latest => successor.file,
                 SegmentStatus::Missing { next_file } => next_file,
+                // A later manifest, which was lost, may have released a file that this one needs.
                 SegmentStatus::Needed | SegmentStatus::Removable => continue,
             };
             files
@@ -228,17 +235,18 @@ impl LogOpener {
                 Some(&Some(first)) => first,
                 _ => segments.get(index).map_or(0, |segment| segment.base),
             };
-            if !self
-                .report
-                .lost
-                .iter()
-                .any(|lost| lost.contains(&first_lost))
-            {
+            let lost = &self.report.lost;
+            if !lost.iter().any(|range| range.contains(&first_lost)) {
                 self.report.add_lost(first_lost, base);
             }
         }
         self.report.lost.sort_cold_by_key(|lost| *lost.start());
+    }
 
+    /// Reports the empty files that should not exist according to the manifest.
+    fn report_unexpected_files(&mut self, log: &mut Log, manifest: &Manifest) {
+        let files = log.files.as_mut().expect("the log uses file storage");
+        let segments = &log.messages.segments;
         for segment in segments.iter().filter(|segment| segment.alive() == 0) {
             let number = segment.number();
             let is_unexpected = match manifest.closed.get(&number) {
@@ -250,12 +258,6 @@ impl LogOpener {
                 self.report.unexpected.push(number);
             }
         }
-
-        if !is_latest_manifest {
-            // No segment has this number, so the next batch writes a manifest.
-            manifest.file = FileNumber(0);
-        }
-        files.manifests.last_written = Some(manifest);
     }
 
     fn report_suspect_states(&mut self, log: &mut Log) {
@@ -271,4 +273,20 @@ impl LogOpener {
             }
         }
     }
+}
+
+/// Starts a new segment, whose header records the `missing` file before it.
+fn start_segment(log: &mut Log, missing: Option<PreviousSegment>) {
+    let files = log.files.as_mut().expect("the log uses file storage");
+    let mut file = files.names.next_file();
+    file.missing_previous = missing;
+    if let Some(missing) = missing {
+        files.manifests.missing.push(MissingFile {
+            number: missing.number,
+            next_file: file.number,
+        });
+    }
+
+    let segment = Segment::new(log.messages.next, Some(file));
+    log.messages.segments.push_back(segment);
 }
