@@ -40,6 +40,17 @@ pub(super) const TOO_LARGE: MqttError = MqttError(Reason::TOO_LARGE, "maximum pa
 /// Maximum capacity that a scratch buffer retains between messages.
 const MAX_SCRATCH_CAPACITY: usize = 128 << 10;
 
+/// The recipients of a published message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Destination {
+    /// The current subscribers. The message is acknowledged at once.
+    Router,
+    /// The current subscribers, and the session store, for which the acknowledgement waits.
+    RouterAndStore,
+    /// The session store, which publishes the message exactly once when it is durable.
+    Store,
+}
+
 impl Client {
     /// Whether a packet from a device with grants must wait for a JetStream lookup. An invalid
     /// packet does not wait, and fails later when it is handled.
@@ -68,6 +79,17 @@ impl Client {
         };
         self.publish_must_wait(attempt, context)
     }
+}
+
+/// The acknowledgement of a message, if its QoS has one.
+#[inline]
+fn response_to(publish: &Publish<'_>, reason: Reason) -> PendingResponse {
+    let response_kind = match publish.qos {
+        0 => ResponseKind::None,
+        1 => ResponseKind::Ack(Ack::Puback),
+        _ => ResponseKind::Ack(Ack::Pubrec),
+    };
+    PendingResponse::ready(response_kind, publish.id, reason)
 }
 
 /// Whether the session store is unavailable, and no more QoS 0 messages can be queued for it.
@@ -143,92 +165,40 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
         let [subject, headers, tail] = scratch;
-        let Publish {
-            qos,
-            id,
-            properties,
-            payload,
-            ..
-        } = publish;
+        let payload = publish.payload;
         self.write_subject(&publish, subject)?;
-        let is_persistent = self.is_persistent;
-        let store_id = self.store_id;
         if payload.len() > user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
         user.member.published.count(payload.len());
         context.router.counters.published.count(payload.len());
 
-        let response_kind = [
-            ResponseKind::None,
-            ResponseKind::Ack(Ack::Puback),
-            ResponseKind::Ack(Ack::Pubrec),
-        ][usize::from(qos)];
-        let pending = PendingResponse::ready(response_kind, id, Reason::SUCCESS);
-        let is_exactly_once = qos == 2 && is_persistent;
         // A duplicate QoS 2 message is acknowledged, but not published again.
-        if qos == 2 && !self.record_qos2_id(id, context)? && !is_persistent
-            || is_exactly_once && self.stores_holding(user, id, context)? != 0
-        {
-            return self.respond_in_order(user, pending, context);
+        let success = response_to(&publish, Reason::SUCCESS);
+        let forbidden = response_to(&publish, Reason::NOT_AUTHORIZED);
+        if publish.qos == 2 && !self.record_qos2_id(user, publish.id, context)? {
+            return self.respond_in_order(user, success, context);
         }
 
         let subject = match user.map_and_authorize(subject, context) {
             Ok(subject) => subject,
             Err(PublishBlocked::DroppedByMapping) => {
-                return self.respond_in_order(user, pending, context);
+                return self.respond_in_order(user, success, context);
             }
             Err(PublishBlocked::Forbidden) => {
-                let rejection = PendingResponse::ready(response_kind, id, Reason::NOT_AUTHORIZED);
-                return self.respond_in_order(user, rejection, context);
+                return self.respond_in_order(user, forbidden, context);
             }
         };
 
-        // Decide whether the session store must get the message.
-        let mut needs_store =
-            publish.is_retained || sparkplug::certificate_subject(&subject).is_some();
-        let mut includes_store_id = publish.is_retained;
-        if qos > 0 {
-            let account = user.account();
-            let uplink = context.requests.uplinks.get_or_create(account);
-            needs_store = needs_store
-                || is_exactly_once
-                || self.is_taken_over
-                || uplink.needs_store(account, &subject, context.router);
-            // During an outage, clean sessions with a queue must receive the message from the
-            // router.
-            includes_store_id = needs_store || !uplink.outage.is_cut_off;
-            // The headers must name the session store, whose ID this device may never have learned.
-            // Also, a message that the client will resend must not be queued through an outage.
-            if needs_store
-                && (store_id == 0
-                    || uplink.outage.is_cut_off
-                        && !uplink.store(uplink.layout.store_of(&subject)).is_open)
-            {
-                return Err(STORE_TIMEOUT);
-            }
-        }
+        let destination = self.choose_destination(user, &publish, &subject, context)?;
+        let envelope = self.envelope_for(user, &publish, &subject, destination, context);
+        envelope.write(publish.properties, headers);
 
-        // Write the headers, and check that the message still fits with them.
-        let envelope = Envelope {
-            qos,
-            is_retained: publish.is_retained,
-            store_id: if includes_store_id { store_id } else { 0 },
-            subject_hash: if qos > 0 { subject_hash(&subject) } else { 0 },
-            publisher_hash: if qos > 0 && self.is_tracked {
-                client_id_hash(user.profile.options.name.as_bytes())
-            } else {
-                0
-            },
-            expiry: properties.number(kind::MESSAGE_EXPIRY),
-            properties: None,
-        };
-        envelope.write(properties, headers);
-
+        // The message must also fit with the headers that the stores add to their copies.
         let mut reserved_bytes = 0;
-        if qos > 0 && needs_store {
+        if publish.qos > 0 && destination != Destination::Router {
             reserved_bytes = copies::reserved_bytes(envelope.store_id);
-        } else if qos > 0 && site_of(envelope.store_id) != 0 {
+        } else if publish.qos > 0 && site_of(envelope.store_id) != 0 {
             // No store will copy this message, so record that in its headers. The session store may
             // not have noticed a JetStream behind a link yet.
             copies::mark_missing(headers);
@@ -240,52 +210,152 @@ impl Device {
         context.router.charge(headers.len() / cost::HEADER_BYTES);
 
         // A forbidden header rejects the message. A forbidden response topic only loses the reply.
-        let reply = if properties.is_empty() {
-            None
-        } else if !user.allows_envelope(&subject, b"", headers, context) {
-            let rejection = PendingResponse::ready(response_kind, id, Reason::NOT_AUTHORIZED);
-            return self.respond_in_order(user, rejection, context);
-        } else {
-            (self.reply_subject(user, properties, context))
-                .filter(|reply| user.allows_envelope(&subject, reply, b"", context))
-        };
+        let mut reply = None;
+        if !publish.properties.is_empty() {
+            if !user.allows_envelope(&subject, b"", headers, context) {
+                return self.respond_in_order(user, forbidden, context);
+            }
+            reply = self
+                .reply_subject(user, publish.properties, context)
+                .filter(|reply| user.allows_envelope(&subject, reply, b"", context));
+        }
         let reply = reply.as_deref().unwrap_or_default();
 
-        if !is_exactly_once {
+        if destination != Destination::Store {
             let message = Message::write(&subject, reply, headers, payload, tail);
             user.route(&UniformBatch::single(message), None, context);
         }
-        if qos == 0 && (!needs_store || cannot_retain(user, &subject, context)) {
-            return Ok(());
-        }
-        if !needs_store {
-            return self.respond_in_order(user, pending, context);
+        match (destination, publish.qos) {
+            (Destination::Router, 0) => return Ok(()),
+            (Destination::Router, _) => return self.respond_in_order(user, success, context),
+            (_, 0) if cannot_retain(user, &subject, context) => return Ok(()),
+            _ => {}
         }
 
-        // Send the message to the store. Its acknowledgement waits for the store's response.
         if publish.is_retained
             && let Some(with_publisher) =
                 with_publisher_header(user, headers, reserved_bytes + payload.len(), context)
         {
             *headers = with_publisher;
         }
+        let content = Content {
+            subject: &subject,
+            headers,
+            payload,
+        };
+        let exactly_once = (destination == Destination::Store).then_some(reply);
+        self.store_message(user, content, exactly_once, success, context)
+    }
+
+    /// Decides whether the session store must get a message. Fails if it must, but cannot.
+    #[inline]
+    fn choose_destination(
+        &self,
+        user: &ConnectedUser,
+        publish: &Publish<'_>,
+        subject: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<Destination, MqttError> {
+        let is_kept = publish.is_retained || sparkplug::certificate_subject(subject).is_some();
+        if publish.qos == 0 && is_kept {
+            return Ok(Destination::RouterAndStore);
+        }
+        if publish.qos == 0 {
+            return Ok(Destination::Router);
+        }
+
+        let account = user.account();
+        let uplink = context.requests.uplinks.get_or_create(account);
+        let destination = if publish.qos == 2 && self.is_persistent {
+            Destination::Store
+        } else if is_kept
+            || self.is_taken_over
+            || uplink.needs_store(account, subject, context.router)
+        {
+            Destination::RouterAndStore
+        } else {
+            return Ok(Destination::Router);
+        };
+
+        // The headers must name the session store, whose ID this device may never have learned.
+        if self.store_id == 0 {
+            return Err(STORE_TIMEOUT);
+        }
+        // A message that the client will resend must not be queued through an outage.
+        if uplink.outage.is_cut_off && !uplink.store(uplink.layout.store_of(subject)).is_open {
+            return Err(STORE_TIMEOUT);
+        }
+        Ok(destination)
+    }
+
+    /// Returns the MQTT attributes that travel in a message's headers.
+    #[inline]
+    fn envelope_for(
+        &self,
+        user: &ConnectedUser,
+        publish: &Publish<'_>,
+        subject: &[u8],
+        destination: Destination,
+        context: &mut Context<'_>,
+    ) -> Envelope<'static> {
+        let mut envelope = Envelope {
+            qos: publish.qos,
+            is_retained: publish.is_retained,
+            store_id: 0,
+            subject_hash: 0,
+            publisher_hash: 0,
+            expiry: publish.properties.number(kind::MESSAGE_EXPIRY),
+            properties: None,
+        };
+        if publish.qos == 0 {
+            if publish.is_retained {
+                envelope.store_id = self.store_id;
+            }
+            return envelope;
+        }
+
+        envelope.subject_hash = subject_hash(subject);
+        if self.is_tracked {
+            envelope.publisher_hash = client_id_hash(user.profile.options.name.as_bytes());
+        }
+        // During an outage, clean sessions with a queue must receive the message from the router,
+        // which they only do if it names no store.
+        let uplinks = &mut context.requests.uplinks;
+        if destination != Destination::Router
+            || !uplinks.get_or_create(user.account()).outage.is_cut_off
+        {
+            envelope.store_id = self.store_id;
+        }
+        envelope
+    }
+
+    /// Sends a message to its session store, for whose response `pending` then waits. If the store
+    /// is to publish the message, `exactly_once` is its reply subject, which may be empty.
+    #[inline]
+    fn store_message(
+        &mut self,
+        user: &mut ConnectedUser,
+        content: Content<'_>,
+        exactly_once: Option<&[u8]>,
+        pending: PendingResponse,
+        context: &mut Context<'_>,
+    ) -> Result<(), MqttError> {
+        let subject = content.subject;
         let uplink = context.requests.uplinks.get_or_create(user.account());
-        let requested_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
         let request = Request::Publish {
             token: self.token,
-            id: if is_exactly_once { id } else { 0 },
-            content: Content {
-                subject: &subject,
-                headers,
-                payload,
-            },
-            reply: Added(if is_exactly_once { reply } else { &[] }),
-            requested_at,
+            id: exactly_once.map_or(0, |_| pending.id),
+            content,
+            reply: Added(exactly_once.unwrap_or_default()),
+            requested_at: uplink.time_if_waiting(subject, context.status.wall.at(context.now)),
         };
-        let target = StoreTarget::Topic(&subject);
+
+        let target = StoreTarget::Topic(subject);
         let store = self.send_and_await_response(user, target, &request, pending, context)?;
-        if is_exactly_once && let Some(spread) = &mut self.multi_store {
-            spread.record_id(id, store);
+        if exactly_once.is_some()
+            && let Some(multi_store) = &mut self.multi_store
+        {
+            multi_store.record_id(pending.id, store);
         }
         Ok(())
     }
@@ -328,8 +398,13 @@ impl Device {
         Ok(())
     }
 
-    /// Records the identifier of a QoS 2 message. Returns whether it is new on this connection.
-    fn record_qos2_id(&mut self, id: u16, context: &Context<'_>) -> Result<bool, MqttError> {
+    /// Records the identifier of a QoS 2 message. Returns `false` for a known duplicate.
+    fn record_qos2_id(
+        &mut self,
+        user: &mut ConnectedUser,
+        id: u16,
+        context: &mut Context<'_>,
+    ) -> Result<bool, MqttError> {
         if mqtt_options(context).rejects_qos2 {
             return Err(QOS_2_REJECTED);
         }
@@ -337,6 +412,11 @@ impl Device {
         if self.version == Version::V5 && self.rare().unreleased_ids.len() > MAX_PENDING.into() {
             let text = "more than 1,024 messages are not released";
             return Err(MqttError(Reason::RECEIVE_MAXIMUM_EXCEEDED, text));
+        }
+
+        // A persistent session's identifiers outlive the connection, so its stores decide.
+        if self.is_persistent {
+            return Ok(self.stores_holding(user, id, context)? == 0);
         }
         Ok(is_new)
     }
