@@ -176,7 +176,36 @@ fn the_required_level_of_a_batch_is_not_stored(launch: Launch) {
     );
 }
 
-on_both_servers!(a_schedule_replaces_no_message_of_its_batch);
+on_both_servers!(
+    a_schedule_replaces_no_message_of_its_batch,
+    a_batch_cancels_its_own_schedule_over_a_plain_message,
+);
+
+fn a_batch_cancels_its_own_schedule_over_a_plain_message(launch: Launch) {
+    let server = StoringServer::start(launch);
+    let mut client = server.client();
+    let fields = r#""subjects":["s.*"],"allow_atomic":true,"allow_msg_schedules":true"#;
+    client.add_stream("S", fields);
+    client.request("s.a", &[], b"plain");
+
+    let schedule = [
+        "Nats-Batch-Id: b",
+        "Nats-Batch-Sequence: 1",
+        "Nats-Schedule: @at 2200-01-01T00:00:00Z",
+        "Nats-Schedule-Target: s.b",
+    ];
+    client.request("s.a", &schedule, b"later");
+    let cancellation = [
+        "Nats-Batch-Id: b",
+        "Nats-Batch-Sequence: 2",
+        "Nats-Batch-Commit: 1",
+        "Nats-Schedule-Next: purge",
+        "Nats-Scheduler: s.a",
+    ];
+    let answer = client.request("s.c", &cancellation, b"now").json();
+    assert_eq!(answer["seq"], 3, "{answer}");
+    assert_eq!(client.state("S")["messages"], 1);
+}
 
 fn a_schedule_replaces_no_message_of_its_batch(launch: Launch) {
     let server = StoringServer::start(launch);

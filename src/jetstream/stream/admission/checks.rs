@@ -78,7 +78,7 @@ impl PublishChecks<'_> {
         self.check_features()?;
         self.check_expected_sequences()?;
         let has_schedule = self.validate_schedule()?;
-        self.check_scheduler_headers()?;
+        self.check_scheduler_headers(None)?;
         Ok(has_schedule)
     }
 
@@ -213,8 +213,12 @@ impl PublishChecks<'_> {
     }
 
     /// Rejects headers that only the scheduler and sources may set. A client may only cancel a
-    /// schedule.
-    pub(super) fn check_scheduler_headers(&self) -> Result<(), ApiError> {
+    /// schedule. If the message's batch writes to the scheduler's subject, `batch_has_schedule`
+    /// says whether it leaves a schedule there, and the stored messages do not count.
+    pub(super) fn check_scheduler_headers(
+        &self,
+        batch_has_schedule: Option<bool>,
+    ) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
         if publish_headers.has(HeaderName::ScheduleNext) {
             let own_subject = self.message.subject.as_bytes();
@@ -225,7 +229,9 @@ impl PublishChecks<'_> {
             if !self.config.allow_msg_schedules {
                 return Err(errors::MESSAGE_SCHEDULES_DISABLED);
             }
-            if self.schedules.subject_has_schedule(scheduler, self.log) == Some(false) {
+            let has_schedule = batch_has_schedule
+                .or_else(|| self.schedules.subject_has_schedule(scheduler, self.log));
+            if has_schedule == Some(false) {
                 return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
             }
         } else if publish_headers.has(HeaderName::Scheduler) {

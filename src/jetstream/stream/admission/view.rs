@@ -94,12 +94,12 @@ impl BatchView {
     /// same batch.
     fn check_scheduler(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
         let scheduler = checks.publish_headers.get(HeaderName::Scheduler);
-        match self.subjects.get(scheduler.unwrap_or_default()) {
-            Some(batch_subject) if !batch_subject.has_schedule => {
-                Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)
-            }
-            _ => checks.check_scheduler_headers(),
+        let in_batch = self.subjects.get(scheduler.unwrap_or_default());
+        let has_schedule = in_batch.map(|subject| subject.has_schedule);
+        if has_schedule == Some(false) {
+            return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
         }
+        checks.check_scheduler_headers(has_schedule)
     }
 
     /// Checks a rollup, which may replace stored messages but none of its own batch. A schedule
