@@ -6,7 +6,8 @@
 //! handle that keeps removed messages readable) retains the messages that get replaced.
 //!
 //! Invariant: unless the request specifies an earlier point, a response that ends with `EOB` omits
-//! no subject because of a concurrent write.
+//! no subject because of a concurrent write. The search for an earlier point has no such
+//! protection: a message that is removed before the view opens is left out.
 
 use super::{BatchPosition, SendOutcome, SendProgress, UNREADABLE, WAITING_BYTES_MAX};
 use crate::api::MessageRequest;
@@ -15,6 +16,7 @@ use crate::stream::readers::Reader;
 use crate::stream::readers::get::to_timestamp;
 use crate::stream::scan::{LoopBudget, SubjectWalk, WalkStep, still_matches};
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
 use trunkline_base::budget::cost;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{
@@ -37,20 +39,36 @@ const TOO_MANY_REPLACED: &[u8] = b"NATS/1.0 500 Too Many Messages Were Replaced\
 pub(super) struct MultiLast {
     walk: SubjectWalk,
     from: Sequence,
-    /// The request's `up_to_time`. Cleared once it has been resolved to the sequence `up_to`.
-    before_time: Option<u64>,
-    /// The last sequence that the results may include.
+    /// The last sequence that the results may include. Unknown in [`Phase::FindingTime`] and
+    /// [`Phase::Live`].
     up_to: Sequence,
-    /// Set during the search, if the request specifies no point.
-    live_search: Option<LiveSearch>,
-    /// Set if the walk's current subject has messages beyond `up_to`.
-    older_search: Option<OlderSearch>,
+    phase: Phase,
     /// The sequences to send. Sorted once all subjects have been examined.
     found: VecDeque<Sequence>,
-    is_search_done: bool,
     /// Opened the first time that sending pauses.
     view: Option<ViewId>,
     sent: SendProgress,
+}
+
+/// A request goes from `FindingTime` to `Bounded`, and from `Bounded` or `Live` to `Sending`.
+#[derive(Debug)]
+enum Phase {
+    /// Resolves the request's `up_to_time` to a sequence.
+    FindingTime(u64),
+    /// Searches each subject's last message up to a fixed sequence. The value is set if the walk's
+    /// current subject has later messages.
+    Bounded(Option<OlderSearch>),
+    /// Collects the subjects of a request that specifies no point.
+    Live(LiveSearch),
+    Sending,
+}
+
+/// The outcome of one step of the search.
+enum SearchStep {
+    Continue,
+    /// The search must wait for the disk.
+    Reading,
+    Finished,
 }
 
 /// The search for a subject's last message that is not beyond `up_to`.
@@ -77,15 +95,20 @@ impl MultiLast {
     pub(super) fn new(request: &MessageRequest, log: &Log, sent: SendProgress) -> MultiLast {
         let subjects = request.multi_last.iter().map(String::as_bytes);
         let patterns: Vec<Pattern<'_>> = subjects.filter_map(Pattern::new).collect();
-        let has_upper_bound = request.up_to_seq > 0 || request.up_to_time.is_some();
-
-        MultiLast {
-            live_search: (!has_upper_bound && !patterns.is_empty()).then(|| LiveSearch {
+        let phase = if let Some(time) = request.up_to_time {
+            Phase::FindingTime(to_timestamp(time))
+        } else if request.up_to_seq > 0 || patterns.is_empty() {
+            Phase::Bounded(None)
+        } else {
+            Phase::Live(LiveSearch {
                 subjects: BTreeSet::new(),
                 start_position: log.local_end(),
                 next_unscanned: log.next_sequence().max(request.sequence),
                 new_messages: 0,
-            }),
+            })
+        };
+
+        MultiLast {
             // A filter without patterns would match all subjects.
             walk: if patterns.is_empty() {
                 SubjectWalk::finished()
@@ -93,11 +116,9 @@ impl MultiLast {
                 SubjectWalk::new(Filter::new(patterns))
             },
             from: request.sequence,
-            before_time: request.up_to_time.map(to_timestamp),
             up_to: request.up_to_seq,
-            older_search: None,
+            phase,
             found: VecDeque::new(),
-            is_search_done: false,
             view: None,
             sent,
         }
@@ -109,8 +130,8 @@ impl MultiLast {
         reply: &[u8],
         no_headers: bool,
     ) -> SliceStatus {
-        if !self.is_search_done
-            && let Some(status) = self.search(reader, reply)
+        if !matches!(self.phase, Phase::Sending)
+            && let ControlFlow::Break(status) = self.search(reader, reply)
         {
             return status;
         }
@@ -128,94 +149,77 @@ impl MultiLast {
         status
     }
 
-    /// Does one slice (a bounded amount) of the search. Returns `None` once the messages can be
-    /// sent.
-    fn search(&mut self, reader: &mut Reader<'_>, reply: &[u8]) -> Option<SliceStatus> {
-        if let Some(time) = self.before_time {
+    /// Does one slice (a bounded amount) of the search. Continues once the messages can be sent,
+    /// and otherwise breaks with the request's status.
+    fn search(&mut self, reader: &mut Reader<'_>, reply: &[u8]) -> ControlFlow<SliceStatus> {
+        if let Phase::FindingTime(time) = self.phase {
             let Some(end) = reader.log.find_time(time) else {
-                return Some(reader.yield_search(reply));
+                return ControlFlow::Break(reader.yield_search(reply));
             };
-            self.before_time = None;
             self.up_to = end - 1;
+            self.phase = Phase::Bounded(None);
         }
 
         let mut budget = LoopBudget::new(reader.log, MAX_SUBJECTS);
         while budget.try_continue(reader.log) {
-            let status = match self.walk.step(reader.log) {
-                WalkStep::At(subject, state) => self.find_last(subject, state, reader.log),
-                WalkStep::Searching => {
-                    self.older_search = None;
-                    SliceStatus::More
-                }
-                WalkStep::End => match &mut self.live_search {
-                    Some(live_search) => {
-                        live_search.visit_new_message(self.walk.filter(), reader.log)
-                    }
-                    None => SliceStatus::Idle,
-                },
+            let step = self.search_step(reader.log);
+            let subject_count = match &self.phase {
+                Phase::Live(live) => live.subjects.len(),
+                _ => self.found.len(),
             };
-
-            let live_search = self.live_search.as_ref();
-            let live_subjects = live_search.map_or(0, |search| search.subjects.len());
-            if self.found.len() + live_subjects > MAX_SUBJECTS {
+            if subject_count > MAX_SUBJECTS {
                 reader.respond_informational(reply, TOO_MANY_RESULTS, b"");
-                return Some(SliceStatus::Idle);
+                return ControlFlow::Break(SliceStatus::Idle);
             }
-            match status {
-                SliceStatus::More => {}
-                SliceStatus::Reading => return Some(reader.yield_search(reply)),
+
+            match step {
+                SearchStep::Continue => {}
+                SearchStep::Reading => return ControlFlow::Break(reader.yield_search(reply)),
                 // Too many replies are queued to start sending. Delay the end of the search,
                 // because pausing after it would require a view.
-                SliceStatus::Idle if reader.replies.bytes() > WAITING_BYTES_MAX => break,
-                SliceStatus::Idle => {
+                SearchStep::Finished if reader.replies.bytes() > WAITING_BYTES_MAX => break,
+                SearchStep::Finished => {
                     self.finish_search(reader.log);
-                    return None;
+                    return ControlFlow::Continue(());
                 }
             }
         }
-        Some(SliceStatus::More)
+        ControlFlow::Break(SliceStatus::More)
     }
 
-    /// Finds the last message of the walk's current subject.
-    fn find_last(&mut self, subject: SubjectId, state: SubjectState, log: &Log) -> SliceStatus {
-        let last = if self.live_search.is_some() || state.last <= self.up_to {
-            state.last
-        } else {
-            let mut name = Vec::new();
-            log.subject_name(subject, &mut name);
-            let filter = Filter::exact(&name);
-            let mut older = self.older_search.take().unwrap_or_else(|| OlderSearch {
-                found: 0,
-                next: state.first_lower_bound(),
-            });
+    fn search_step(&mut self, log: &Log) -> SearchStep {
+        match (self.walk.step(log), &mut self.phase) {
+            (_, Phase::FindingTime(_) | Phase::Sending) => unreachable!("no walk is in progress"),
 
-            match log.next(older.next, &filter) {
-                SearchResult::Message(found) if found <= self.up_to => {
-                    let next = found + 1;
-                    self.older_search = Some(OlderSearch { found, next });
-                    return SliceStatus::More;
+            (WalkStep::At(subject, state), Phase::Live(live)) => {
+                if state.last >= self.from.max(1) {
+                    live.subjects.insert(subject);
                 }
-                SearchResult::More(next) if next <= self.up_to => {
-                    older.next = next;
-                    self.older_search = Some(older);
-                    return SliceStatus::from_search(log);
-                }
-                _ => older.found,
+                self.walk.advance();
             }
-        };
+            (WalkStep::Searching, Phase::Live(_)) => {}
+            (WalkStep::End, Phase::Live(live)) => {
+                return live.visit_new_message(self.walk.filter(), log);
+            }
 
-        if last > 0 && last >= self.from {
-            match &mut self.live_search {
-                Some(live_search) => drop(live_search.subjects.insert(subject)),
-                None => self.found.push_back(last),
+            (WalkStep::At(subject, state), Phase::Bounded(older)) => {
+                let last = match find_last_up_to(self.up_to, subject, state, older, log) {
+                    ControlFlow::Continue(last) => last,
+                    ControlFlow::Break(step) => return step,
+                };
+                if last >= self.from.max(1) {
+                    self.found.push_back(last);
+                }
+                self.walk.advance();
             }
+            (WalkStep::Searching, Phase::Bounded(older)) => *older = None,
+            (WalkStep::End, Phase::Bounded(_)) => return SearchStep::Finished,
         }
-        self.walk.advance();
-        SliceStatus::More
+        SearchStep::Continue
     }
 
     fn finish_search(&mut self, log: &Log) {
-        if let Some(live_search) = self.live_search.take() {
+        if let Phase::Live(live_search) = std::mem::replace(&mut self.phase, Phase::Sending) {
             let is_unchanged = log.local_end() == live_search.start_position;
             debug_assert!(
                 self.found.is_empty(),
@@ -233,7 +237,6 @@ impl MultiLast {
         }
 
         self.found.make_contiguous().sort_unstable();
-        self.is_search_done = true;
     }
 
     /// Sends as many of the messages as it can without waiting.
@@ -289,27 +292,69 @@ impl MultiLast {
     }
 }
 
+/// Continues with the subject's last message that is not beyond `up_to`, or 0. Breaks if that takes
+/// further calls, between which `progress` keeps the position.
+fn find_last_up_to(
+    up_to: Sequence,
+    subject: SubjectId,
+    state: SubjectState,
+    progress: &mut Option<OlderSearch>,
+    log: &Log,
+) -> ControlFlow<SearchStep, Sequence> {
+    if state.last <= up_to {
+        return ControlFlow::Continue(state.last);
+    }
+
+    let mut name = Vec::new();
+    log.subject_name(subject, &mut name);
+    let older = progress.take().unwrap_or_else(|| OlderSearch {
+        found: 0,
+        next: state.first_lower_bound(),
+    });
+    match log.next(older.next, &Filter::exact(&name)) {
+        SearchResult::Message(found) if found <= up_to => {
+            let next = found + 1;
+            *progress = Some(OlderSearch { found, next });
+            ControlFlow::Break(SearchStep::Continue)
+        }
+        SearchResult::More(next) if next <= up_to => {
+            *progress = Some(OlderSearch { next, ..older });
+            ControlFlow::Break(SearchStep::after_partial_search(log))
+        }
+        _ => ControlFlow::Continue(older.found),
+    }
+}
+
+impl SearchStep {
+    fn after_partial_search(log: &Log) -> SearchStep {
+        match SliceStatus::from_search(log) {
+            SliceStatus::Reading => SearchStep::Reading,
+            SliceStatus::More | SliceStatus::Idle => SearchStep::Continue,
+        }
+    }
+}
+
 impl LiveSearch {
     /// Records the subject of the next matching message that arrived during the search. Returns
-    /// [`SliceStatus::Idle`] if there is none.
-    fn visit_new_message(&mut self, filter: &Filter, log: &Log) -> SliceStatus {
+    /// [`SearchStep::Finished`] if there is none.
+    fn visit_new_message(&mut self, filter: &Filter, log: &Log) -> SearchStep {
         if self.new_messages == NEW_MESSAGES_MAX || self.next_unscanned >= log.next_sequence() {
-            return SliceStatus::Idle;
+            return SearchStep::Finished;
         }
 
         match log.next(self.next_unscanned, filter) {
-            SearchResult::End => SliceStatus::Idle,
+            SearchResult::End => SearchStep::Finished,
             SearchResult::More(next) => {
                 self.next_unscanned = next;
-                SliceStatus::from_search(log)
+                SearchStep::after_partial_search(log)
             }
-            SearchResult::Message(sequence) if !log.is_indexed(sequence) => SliceStatus::Reading,
+            SearchResult::Message(sequence) if !log.is_indexed(sequence) => SearchStep::Reading,
             SearchResult::Message(sequence) => {
                 log.meter.count(cost::LOOKUP);
                 self.subjects.extend(log.subject_of(sequence));
                 self.next_unscanned = sequence + 1;
                 self.new_messages += 1;
-                SliceStatus::More
+                SearchStep::Continue
             }
         }
     }
