@@ -40,15 +40,18 @@ impl Owners for ConfiguredOwners {
             return Ok(());
         }
 
-        let owner = self
-            .directory
-            .configured_user(user)
-            .and_then(|(_, identity)| {
-                let owner_account = self.accounts.get(identity.account)?;
-                let permissions = identity.permissions.as_deref()?;
-                (owner_account.name == account).then_some((owner_account, permissions))
-            });
-        let Some((account, permissions)) = owner else {
+        // A user that is not in this configuration may log in elsewhere, or with a token. Its
+        // grants are unknown here, so its consumers keep running.
+        let Some((_, identity)) = self.directory.configured_user(user) else {
+            return Ok(());
+        };
+        // A user of that name in another account is not the owner.
+        let owner_account = self.accounts.get(identity.account);
+        let Some(account) = owner_account.filter(|found| found.name == account) else {
+            return Ok(());
+        };
+        // A user without permissions may do everything in its account.
+        let Some(permissions) = identity.permissions.as_deref() else {
             return Ok(());
         };
 
@@ -72,12 +75,16 @@ impl Owners for ConfiguredOwners {
                 .covers_all(consumer.filters());
             authorizer.require(is_granted, &[right], stream_name)
         };
-        let result = match (consumer.serves_clients(), stream.retention) {
-            (true, Retention::WorkQueue) => (require(Manage).or_else(|_| require(Consume)))
+        // Receiving from a work queue removes the messages, which takes more than `read`.
+        let is_work_queue = stream.retention == Retention::WorkQueue;
+        let result = match (consumer.serves_clients(), is_work_queue) {
+            (true, true) => require(Manage)
+                .or_else(|_| require(Consume))
                 .and_then(|()| authorizer.check_destinations(stream_name, consumer)),
-            (true, _) => authorizer.check_destinations(stream_name, consumer),
-            (false, Retention::WorkQueue) => require(Read).and_then(|()| require(Consume)),
-            (false, _) => require(Read),
+            (true, false) => authorizer.check_destinations(stream_name, consumer),
+            // A mirror or source gives its owner a copy of each message, as a read would.
+            (false, true) => require(Read).and_then(|()| require(Consume)),
+            (false, false) => require(Read),
         };
 
         match result {
