@@ -31,13 +31,14 @@
 //! |---|---|---|---|
 //! | `publish`, `publish_traced` | a client's | yes | yes |
 //! | `publish_internal` | the internal client's | if it has a reply subject | yes |
-//! | `cross_from_leaf` | a leaf node's | yes | yes |
+//! | `cross_from_leaf` | a leaf node's | yes | no |
 //! | `publish_as_server` | the server's request | yes | no |
 //! | `publish_shown` | a stream's output | no | no |
 //! | `publish_server_message` | the server's reply or event | no | no |
 //!
-//! As in [`Router::publish`], `dropped_no_interest` counts what a client or a leaf node has
-//! published. The server and its streams routinely send to subjects without a subscriber.
+//! As in [`Router::publish`], `dropped_no_interest` counts what a client has published. The
+//! server and its streams routinely send to subjects without a subscriber. A leaf node's message is
+//! not counted here, because it enters after the router has delivered it.
 //!
 //! `crossings` charges the budget for every crossing, so an entry point charges only a flat cost
 //! for entering the first account. Two charge nothing: a trace is charged by its steps when it
@@ -83,7 +84,7 @@ mod tests;
 
 use crate::interest::{CacheHint, Scope, SubscriptionId};
 use crate::lanes::ForwardedMessages;
-use crate::router::{ApiRole, Publisher, Router, Sender, ShownSubject, Unwatched, imported_pulls};
+use crate::router::{Publisher, Router, Sender, ShownSubject, Unwatched, imported_pulls};
 use crate::tracing::{Journal, TraceEvent};
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -271,12 +272,7 @@ impl Services {
         import_path.journal = journal;
 
         let scope = Scope::published(source.account);
-        let reached = self.route_across_accounts(router, scope, message, None, &mut import_path);
-
-        // A request that a hub sent to several servers is left to the chosen one.
-        if !reached && router.links.api_role() != ApiRole::NotChosen {
-            router.counters.dropped_no_interest += 1;
-        }
+        self.route_across_accounts(router, scope, message, None, &mut import_path);
     }
 
     /// Publishes a request that the server has composed itself, and that may be for JetStream.

@@ -179,30 +179,6 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
 }
 
 #[test]
-fn a_leaf_nodes_message_that_reaches_nobody_is_counted() {
-    for (is_reached, has_service, dropped) in
-        [(false, false, 1), (true, false, 0), (false, true, 0)]
-    {
-        let mut shard = shard(lanes::build(1, 1).remove(0), &chain(1));
-        if has_service {
-            subscribe(&mut shard, RESPONDER, account_id(1), "a");
-        }
-
-        let mut tail = Vec::new();
-        let message = Message::write(b"a", b"", b"", b"hi", &mut tail);
-        let source = LeafSource {
-            account: AccountId::GLOBAL,
-            sender: Sender::server(ShardId(0)),
-            is_reached,
-        };
-        let describe = |_| ClientInfo::default();
-        let Shard { router, services } = &mut shard;
-        services.cross_from_leaf(router, source, &message, None, &describe, None);
-        assert_eq!(router.counters.dropped_no_interest, dropped, "{source:?}");
-    }
-}
-
-#[test]
 fn one_message_crosses_only_so_often() {
     let most = CROSSINGS_STEPS_MAX / cost::IMPORT;
     for (services, rejected) in [(most, 0), (most + 1, 1)] {
