@@ -18,7 +18,6 @@ use super::prefixed::PrefixPattern;
 use super::space::Layer;
 use super::subscribers::{ListPosition, Subscription};
 use super::subscription_counts::announced_weight;
-use super::watches::Watches;
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;
@@ -238,7 +237,8 @@ impl Interest {
         self.hashed_depths.record(key, &self.hasher);
         self.budget
             .charge(cost::LOOKUP + key.bytes().len() / cost::SUBJECT_BYTES);
-        record_change(&mut self.watches, &mut self.cache, &mut self.epochs, key);
+        self.watches.record_change(key.layer.account(), key.bytes());
+        invalidate(&mut self.cache, &mut self.epochs, key);
     }
 
     /// Adds a subscription to a layer.
@@ -294,7 +294,8 @@ impl Interest {
             self.delivery_counts.mark_user_inbox(id);
         }
 
-        record_change(&mut self.watches, &mut self.cache, &mut self.epochs, key);
+        self.watches.record_change(key.layer.account(), key.bytes());
+        invalidate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {
                 layer: key.layer,
@@ -490,7 +491,8 @@ impl Interest {
     ) {
         let key = self.patterns.key_of(id);
         self.budget.charge(change_cost(key));
-        record_change(&mut self.watches, &mut self.cache, &mut self.epochs, key);
+        self.watches.record_change(key.layer.account(), key.bytes());
+        invalidate(&mut self.cache, &mut self.epochs, key);
 
         if let Some(weight) = weight {
             announce(&InterestUpdate {
@@ -516,11 +518,9 @@ impl Interest {
     }
 }
 
-/// Records a pattern's change for the watches, and invalidates the cached answers that it can
-/// affect.
-fn record_change(watches: &mut Watches, cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
+/// Invalidates the cached answers that a pattern can affect.
+fn invalidate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
     let account = key.layer.account();
-    watches.record_change(account, key.bytes());
     match key.text {
         PatternText::Literal { bytes, hash } => cache.invalidate(account, bytes, hash),
         PatternText::Wildcard(pattern) => epochs.advance(account, pattern),
