@@ -263,7 +263,7 @@ pub(in crate::router) fn apply_reply_route(router: &mut Router, update: &Interes
     expire_reply_routes(router);
 }
 
-/// Removes the routes that have expired, and the oldest ones beyond [`ROUTES_MAX`].
+/// Removes the routes that have expired, and the oldest ones beyond `ROUTES_MAX`.
 pub fn expire_reply_routes(router: &mut Router) {
     while let Some(relay) = &mut router.links.relay {
         let queue = &mut relay.reply_routes.expiry_queue;
