@@ -16,7 +16,8 @@ fn payload(number: usize) -> Vec<u8> {
 #[test]
 fn readers_on_all_shards_get_whole_payloads() {
     for storage in ["file", "memory"] {
-        let storing = StoringServer::start(Launch::trunkline(4));
+        // The readers stall on purpose, for longer than the default deadline on a busy machine.
+        let storing = StoringServer::start(Launch::trunkline(4).config_line("write_deadline: 10m"));
         let mut writer = storing.client();
         let fields = format!(r#""subjects":["s.*"],"storage":"{storage}","allow_direct":true"#);
         writer.add_stream("S", &fields);
