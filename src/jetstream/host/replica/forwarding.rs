@@ -362,6 +362,11 @@ impl Relay<'_> {
         if message.payload.len() > REQUEST_BYTES_MAX {
             return self.responder.reject_oversized(&call, message.reply);
         }
+        // A leader of the previous release would ignore the header, and remove the messages.
+        if let Err(error) = api::reject_dry_run(call.kind, message.headers) {
+            self.responder.requests.total += u64::from(call.is_counted());
+            return self.responder.reject(&call, message.reply, error);
+        }
 
         let mut request = Box::new(ClientRequest {
             account: self.responder.account.to_string(),
