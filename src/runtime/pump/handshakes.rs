@@ -282,6 +282,11 @@ impl ShardIo {
                 self.shard.log(id, Level::Debug, "TLS handshake timeout");
                 CloseReason::TlsHandshakeFailure
             }
+            Rejection::TlsNotStarted(reason) => {
+                let text = format!("TLS handshake error: {reason}");
+                self.shard.log(id, Level::Error, &text);
+                CloseReason::TlsHandshakeFailure
+            }
             Rejection::Tls(failure) => {
                 if let Some(debug_line) = &failure.debug_line {
                     self.shard.log(id, Level::Debug, debug_line);

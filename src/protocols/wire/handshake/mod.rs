@@ -129,6 +129,8 @@ pub enum Rejection {
     /// More TLS handshakes than `connection_rate_limit` allows.
     Throttled,
     TlsTimeout,
+    /// The peer disconnected before its first byte of TLS, for the given reason.
+    TlsNotStarted(String),
     Tls(Failure),
     /// The WebSocket upgrade was rejected, for the given reason.
     Upgrade(String),
@@ -161,6 +163,7 @@ impl Rejection {
                 rejected("connection_rate_limit", text, false)
             }
             Rejection::TlsTimeout => tls_failure(false).with_detail("timeout"),
+            Rejection::TlsNotStarted(reason) => tls_failure(true).with_detail(reason),
             Rejection::Tls(failure) => tls_failure(failure.is_probe).with_detail(&failure.text),
             Rejection::Upgrade(reason) if reason.starts_with("origin not allowed") => {
                 let text = "the origin of the WebSocket is not allowed";
@@ -275,7 +278,13 @@ impl Handshake {
                     None if self.buffer.is_empty() => "EOF",
                     None => "unexpected EOF",
                 };
-                Some(Rejection::Tls(Failure::new(text)))
+                let has_started = !self.buffer.is_empty()
+                    || matches!(&self.phase, Phase::Tls(handshake) if handshake.has_started());
+                if has_started {
+                    Some(Rejection::Tls(Failure::new(text)))
+                } else {
+                    Some(Rejection::TlsNotStarted(text.to_owned()))
+                }
             }
             Phase::Start
             | Phase::DetectTls

@@ -321,10 +321,16 @@ fn an_interrupted_handshake_is_logged_as_in_go() {
     steps(&mut handshake, at(0));
     assert_eq!(
         handshake.handle_disconnect(None),
-        Some(Rejection::Tls(Failure::new("EOF")))
+        Some(Rejection::TlsNotStarted("EOF".to_owned()))
     );
+    let is_expected = |handshake: &Handshake| {
+        let rejection = handshake.handle_disconnect(Some("reset")).unwrap();
+        rejection.failure().reason.is_expected
+    };
+    assert!(is_expected(&handshake), "a health check raises no alert");
     handshake.handle_input(b"\x16\x03");
     steps(&mut handshake, at(0));
+    assert!(!is_expected(&handshake));
     assert_eq!(
         handshake.handle_disconnect(None),
         Some(Rejection::Tls(Failure::new("unexpected EOF")))

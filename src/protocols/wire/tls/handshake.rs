@@ -137,6 +137,11 @@ impl TlsHandshake {
         Ok(Progress::Waiting)
     }
 
+    /// Whether the peer has sent the header of a record.
+    pub(in crate::wire) fn has_started(&self) -> bool {
+        self.has_checked_first_record
+    }
+
     /// Rejects a peer that is not using TLS at all. As in Go, it gets no alert.
     fn check_first_record(
         &mut self,
