@@ -193,6 +193,8 @@ impl<'a> Streams<'a> {
         if count == 1 && target.peers.is_empty() {
             return Ok(target.clone());
         }
+        replicas::require_online(target, &self.names.streams()[0].stream, self.stop)?;
+
         let wait = |name: &StreamName| {
             replicas::wait_until_current(target, &name.stream, count, self.stop)
         };

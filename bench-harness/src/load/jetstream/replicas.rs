@@ -78,6 +78,24 @@ pub(crate) fn wait_until_current(
     })
 }
 
+/// Fails if a replica's server stays offline, so that a run does not wait for it to catch up.
+pub(super) fn require_online(
+    target: &Target,
+    stream: &str,
+    stop: &AtomicBool,
+) -> Result<(), LoadError> {
+    wait_for_leader(target, stream, stop)?;
+    let subject = format!("STREAM.INFO.{stream}");
+    retry(target, OFFLINE_TIMEOUT, stop, |api| {
+        let info = api.request(&subject, &json!({}))?;
+        let Some(name) = offline_follower(&info) else {
+            return Ok(());
+        };
+        let message = format!("server {name:?} is offline, and the run needs all of its replicas");
+        Err(api.request_error(&subject, &message))
+    })
+}
+
 /// Moves the server called `name` to the front. The order is unchanged if there is no such server.
 pub(super) fn move_to_front(target: &Target, name: &str) -> Result<Target, LoadError> {
     let mut servers = Vec::new();
@@ -101,6 +119,11 @@ pub(crate) fn leader(info: &Value) -> Option<String> {
 /// Whether the server says that the stream does not exist.
 pub(crate) fn is_stream_not_found(error: &LoadError) -> bool {
     matches!(error, LoadError::JetStream { message, .. } if message == "stream not found")
+}
+
+fn offline_follower(info: &Value) -> Option<&str> {
+    let mut followers = info["cluster"]["replicas"].as_array()?.iter();
+    followers.find(|follower| follower["offline"] == true)?["name"].as_str()
 }
 
 fn current_followers(info: &Value) -> usize {
@@ -137,6 +160,7 @@ fn retry<T>(
 
 pub(crate) const NO_LEADER: &str = "the stream has no leader";
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+const OFFLINE_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -155,6 +179,7 @@ mod tests {
         ]}});
         assert_eq!(leader(&info).as_deref(), Some("a"));
         assert_eq!(current_followers(&info), 1);
+        assert_eq!(offline_follower(&info), Some("d"));
         assert_eq!(leader(&json!({ "cluster": { "leader": "" } })), None);
     }
 }
