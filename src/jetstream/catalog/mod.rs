@@ -3,7 +3,7 @@
 //!
 //! One [`Decider`] checks these requests, on a standalone server and in a cluster. It sees the
 //! catalog through [`CatalogView`], and returns a [`Decision`] for its caller to commit. A
-//! standalone server commits to its [`CatalogTable`], and a cluster to its meta group
+//! standalone server commits to its `CatalogTable`, and a cluster to its meta group
 //! (`coordinator`). See docs/decisions/0032.
 //!
 //! | file | what it does |
