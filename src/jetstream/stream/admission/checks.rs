@@ -38,8 +38,9 @@ pub(in crate::stream) enum MessageOrigin {
     /// A delete marker. Its subject comes from a stored message, so it is already transformed.
     /// Holds why the message that it replaces is removed.
     Marker(Cause),
-    /// The mirrored stream. Like a source, it has already checked the headers.
-    Mirror,
+    /// The mirrored stream. Like a source, it has already checked the headers. Holds the message's
+    /// timestamp in the origin, which the mirror keeps.
+    Mirror(u64),
     Source,
 }
 
@@ -185,7 +186,7 @@ impl PublishChecks<'_> {
             return Ok(None);
         };
         let reject = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
-        let is_copy = matches!(origin, MessageOrigin::Mirror | MessageOrigin::Source);
+        let is_copy = matches!(origin, MessageOrigin::Mirror(_) | MessageOrigin::Source);
         if !self.config.rollup_is_allowed() {
             if origin.is_client() {
                 return reject("rollup not permitted");

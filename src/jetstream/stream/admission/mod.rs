@@ -332,7 +332,7 @@ impl Admission {
             }
 
             has_schedule = origin.is_client() && checks.check()?;
-            if origin != MessageOrigin::Mirror
+            if !matches!(origin, MessageOrigin::Mirror(_))
                 && let Some(original_seq) = original
             {
                 return Ok(Verdict::Duplicate(original_seq));

@@ -67,8 +67,6 @@ pub struct Consumers {
     /// Whether the server is stopping. The subscriptions of closed clients may still be in the
     /// shard's subscription index.
     pub(super) is_stopped: bool,
-    /// While a mirror stores a message: its timestamp in the origin.
-    pub(super) origin_time: Option<u64>,
     /// In a replicated log, some deliveries are sent without waiting for their progress record to
     /// commit. This is the position of the latest such record.
     deliveries_recorded_at: Position,
@@ -386,7 +384,6 @@ impl Consumers {
             inactive: _,
             wants_durable: _,
             is_stopped: _,
-            origin_time: _,
             deliveries_recorded_at: _,
             outputs: _,
             events: _,

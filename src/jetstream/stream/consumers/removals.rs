@@ -24,18 +24,12 @@ const RECENT_NANOS: u64 = 5_000_000_000;
 const CONSUMERS_PER_MESSAGE_MAX: usize = 2;
 
 /// Whether consumers that keep up get a copy of a removed message with the timestamp `stored_at`.
+/// `arrival_time` is the time of the message that displaces it.
 fn is_copied(removal: Removal, stored_at: u64, arrival_time: u64) -> bool {
     removal.is_displacement() && stored_at >= arrival_time.saturating_sub(RECENT_NANOS)
 }
 
 impl Consumers {
-    /// The wall-clock time of a message that arrives at `time`. A mirrored message keeps the time
-    /// of its origin, so the messages that it displaces are recent however far the mirror lags.
-    #[inline]
-    pub(in crate::stream) fn arrival_time(&self, time: Moment) -> u64 {
-        self.origin_time.unwrap_or(time.wall)
-    }
-
     /// Loads a message's subject into the buffer, if any filter needs it. Returns whether the
     /// message exists. Its index entry must be in memory.
     #[inline]
@@ -57,6 +51,7 @@ impl Consumers {
         sequence: Sequence,
         removal: Removal,
         time: Moment,
+        arrival_time: u64,
     ) {
         if !self.load_subject(log, sequence) {
             return;
@@ -66,7 +61,7 @@ impl Consumers {
         let may_copy = removal.is_displacement()
             && log
                 .time_of(sequence)
-                .is_some_and(|at| is_copied(removal, at, self.arrival_time(time)));
+                .is_some_and(|at| is_copied(removal, at, arrival_time));
         let mut keeping_up = Vec::new();
         let mut outputs = Vec::new();
         let mut is_in_flight = false;
@@ -125,11 +120,11 @@ impl Consumers {
         &self,
         oldest: &LeadingSegment,
         removal: Removal,
-        time: Moment,
+        arrival_time: u64,
         max_pending: usize,
         meter: &Meter,
     ) -> bool {
-        let may_copy = is_copied(removal, oldest.last_time, self.arrival_time(time));
+        let may_copy = is_copied(removal, oldest.last_time, arrival_time);
         let mut pending_count = 0;
         let is_allowed = self.iter().all(|consumer| {
             let pending = consumer.pending_up_to(oldest.last);

@@ -25,7 +25,8 @@ impl ObservedLog<'_> {
         sequence
     }
 
-    /// Removes a message, which must be indexed. Returns whether it existed.
+    /// Removes a message, which must be indexed. Returns whether it existed. `arrival_time` is the
+    /// time of the message that displaces it, if any.
     #[inline(always)]
     pub(in crate::stream) fn remove(
         self,
@@ -33,10 +34,11 @@ impl ObservedLog<'_> {
         mode: RemovalMode,
         reason: Removal,
         time: Moment,
+        arrival_time: u64,
     ) -> bool {
         if !self.consumers.is_empty() {
             self.consumers
-                .before_removal(self.log, sequence, reason, time);
+                .before_removal(self.log, sequence, reason, time, arrival_time);
         }
         let is_removed = self.log.remove(sequence, mode).is_some();
         if is_removed {

@@ -31,7 +31,19 @@ impl Core {
     ) -> Result<bool, NeedsRead> {
         require_index_entry(&self.log, sequence)?;
         let time = self.time;
-        Ok(self.observed_log().remove(sequence, mode, reason, time))
+        let arrival_time = self.arrival_time();
+        let log = self.observed_log();
+        Ok(log.remove(sequence, mode, reason, time, arrival_time))
+    }
+
+    /// The wall-clock time of a message that displaces others. A mirrored message keeps the time of
+    /// its origin, so the messages that it displaces are recent however far the mirror lags.
+    #[inline]
+    fn arrival_time(&self) -> u64 {
+        match self.config.mirror {
+            Some(_) => self.log.last_time(),
+            None => self.time.wall,
+        }
     }
 
     /// Removes the oldest message of a non-empty subject.
@@ -149,7 +161,7 @@ impl Core {
             && !self.log.needs_single_removals()
             && self
                 .consumers
-                .can_drop_in_bulk(oldest, reason, self.time, max, meter);
+                .can_drop_in_bulk(oldest, reason, self.arrival_time(), max, meter);
         is_allowed.then_some(with_timers)
     }
 

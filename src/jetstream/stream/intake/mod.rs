@@ -277,7 +277,10 @@ impl Intake<'_> {
             }
         }
 
-        let context = self.context(quota);
+        let mut context = self.context(quota);
+        if let MessageOrigin::Mirror(origin_time) = origin {
+            context.now = origin_time.min(i64::MAX as u64);
+        }
         let verdict = self
             .admission
             .check(&context, message, publish_headers, origin);
@@ -294,24 +297,6 @@ impl Intake<'_> {
         })
     }
 
-    /// Like [`Intake::accept_transformed`], for a mirrored message, which keeps the timestamp that
-    /// it has in its origin.
-    ///
-    /// The checks use `origin_time` too. The removals that the message causes are dated by this
-    /// server's clock, because alerts cover only recent losses.
-    #[inline]
-    pub(super) fn accept_mirrored(
-        &mut self,
-        message: &Publication<'_>,
-        quota: &Quota,
-        origin_time: u64,
-    ) -> Result<(), NotAccepted> {
-        self.core.consumers.origin_time = Some(origin_time.min(i64::MAX as u64));
-        let result = self.accept_transformed(message, quota, MessageOrigin::Mirror);
-        self.core.consumers.origin_time = None;
-        result.map(drop)
-    }
-
     /// Returns the view of the stream that the checks use.
     #[inline]
     fn context<'a>(&'a self, quota: &'a Quota) -> AdmissionContext<'a> {
@@ -324,7 +309,7 @@ impl Intake<'_> {
             consumers: &self.core.consumers,
             shortages: &self.core.shortages,
             quota,
-            now: self.core.consumers.arrival_time(self.core.time),
+            now: self.core.time.wall,
         }
     }
 

@@ -113,7 +113,7 @@ impl<'a> ServiceLog<'a> {
         );
 
         let reason = Removal::Single(Cause::Released);
-        observed.remove(sequence, RemovalMode::Plain, reason, time);
+        observed.remove(sequence, RemovalMode::Plain, reason, time, time.wall);
     }
 
     #[inline(always)]

@@ -441,6 +441,7 @@ impl Feed {
         if metadata.stream_sequence > intake.core.log.next_sequence() {
             intake.core.skip_in_mirror(metadata.stream_sequence);
         }
-        intake.accept_mirrored(&message, quota, metadata.time)
+        intake.accept_transformed(&message, quota, MessageOrigin::Mirror(metadata.time))?;
+        Ok(())
     }
 }
