@@ -45,6 +45,9 @@ pub(super) struct MultiLast {
     phase: Phase,
     /// The sequences to send. Sorted once all subjects have been examined.
     found: VecDeque<Sequence>,
+    /// Whether a subject's last message lies before `from`. Such a request has paged past its
+    /// results, so it ends with `EOB` instead of 404.
+    has_earlier_result: bool,
     /// Opened the first time that sending pauses.
     view: Option<ViewId>,
     sent: SendProgress,
@@ -119,6 +122,7 @@ impl MultiLast {
             up_to: request.up_to_seq,
             phase,
             found: VecDeque::new(),
+            has_earlier_result: false,
             view: None,
             sent,
         }
@@ -194,6 +198,8 @@ impl MultiLast {
             (WalkStep::At(subject, state), Phase::Live(live)) => {
                 if state.last >= self.from.max(1) {
                     live.subjects.insert(subject);
+                } else if state.last > 0 {
+                    self.has_earlier_result = true;
                 }
                 self.walk.advance();
             }
@@ -209,6 +215,8 @@ impl MultiLast {
                 };
                 if last >= self.from.max(1) {
                     self.found.push_back(last);
+                } else if last > 0 {
+                    self.has_earlier_result = true;
                 }
                 self.walk.advance();
             }
@@ -276,7 +284,7 @@ impl MultiLast {
             self.found.pop_front();
         }
 
-        if self.sent.last == 0 {
+        if self.sent.last == 0 && !self.has_earlier_result {
             reader.respond_not_found(reply, NO_RESULTS);
             return SliceStatus::Idle;
         }
