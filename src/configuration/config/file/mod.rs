@@ -333,7 +333,7 @@ impl<'a> Reader<'a> {
                     }
                     continue;
                 }
-                self.reject_empty_secret(row, key, entry);
+                self.reject_unusable_secret(row, key, entry);
                 match self.read_value(row, key, entry) {
                     Ok(()) => self.seen.push((row, entry.position)),
                     Err(reason) => self.error(entry.position, reason),
@@ -361,7 +361,7 @@ impl<'a> Reader<'a> {
             match find_key(&path) {
                 None => self.report_unknown(section, &path, key, entry),
                 Some(row) => match &row.kind {
-                    OptionKind::Part(_) if self.reject_empty_secret(row, key, entry) => {}
+                    OptionKind::Part(_) if self.reject_unusable_secret(row, key, entry) => {}
                     OptionKind::Part(shape) => {
                         fields.extend(self.check_type(row, shape, key, entry))
                     }
@@ -376,22 +376,29 @@ impl<'a> Reader<'a> {
         fields
     }
 
-    /// Rejects an empty password or token, unless it is written literally as `""`, because an empty
-    /// secret would admit every client. Returns `true` if the value was rejected.
-    fn reject_empty_secret(&mut self, row: &Row, key: &str, entry: &MapEntry) -> bool {
+    /// Rejects a password or token that would admit every client, or none. Returns `true` if the
+    /// value was rejected.
+    fn reject_unusable_secret(&mut self, row: &Row, key: &str, entry: &MapEntry) -> bool {
         let name = row.name();
-        let is_secret = SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name));
-        let is_empty = matches!(&entry.value, Value::Text(text) if text.is_empty());
-        if !is_secret || !is_empty {
+        if !SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name)) {
             return false;
         }
 
-        let reason = match self.document.empty_reason(entry.position) {
-            None => return false,
-            Some(EmptyReason::Variable(name)) => {
-                format!("{key}: the variable {} is empty", quote_value(name))
+        let reason = match &entry.value {
+            // An empty secret is intended only if it is written literally as `""`.
+            Value::Text(text) if text.is_empty() => {
+                match self.document.empty_reason(entry.position) {
+                    None => return false,
+                    Some(EmptyReason::Variable(name)) => {
+                        format!("{key}: the variable {} is empty", quote_value(name))
+                    }
+                    Some(EmptyReason::MissingValue) => format!("{key}: the value is missing"),
+                }
             }
-            Some(EmptyReason::MissingValue) => format!("{key}: the value is missing"),
+            value if has_truncated_hash(value) => {
+                format!("{key}: the bcrypt hash is cut short, so nobody could log in with it")
+            }
+            _ => return false,
         };
         self.error(entry.position, reason);
         true
@@ -566,6 +573,18 @@ fn unknown_field(key: &str, path: &str, section: &str) -> String {
 const ERRORS_MAX: usize = 20;
 /// Keys whose values must not come from an empty variable.
 const SECRETS: &[&str] = &["password", "token"];
+
+/// Whether a secret, or any in a list, begins like a bcrypt hash but is too short for one.
+fn has_truncated_hash(value: &Value) -> bool {
+    const BCRYPT_LENGTH: usize = 60;
+    match value {
+        Value::Text(text) => {
+            text.len() < BCRYPT_LENGTH && model::Secret::new(&**text).looks_like_bcrypt()
+        }
+        Value::List(list) => (list.elements.iter()).any(|(_, secret)| has_truncated_hash(secret)),
+        _ => false,
+    }
+}
 
 #[cfg(test)]
 mod tests;

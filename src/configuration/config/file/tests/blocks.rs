@@ -44,12 +44,38 @@ fn request() -> FileRequest {
     }
 }
 
+const HASH: &str = "$2a$11$.....................................................";
+
+#[test]
+fn a_truncated_bcrypt_hash_is_rejected() {
+    let cut = &HASH[..HASH.len() - 1];
+    for (key, text) in [
+        (
+            "password",
+            format!("authorization {{ user: a, password: {cut} }}"),
+        ),
+        ("token", format!("authorization {{ token: {cut} }}")),
+        (
+            "pass",
+            format!("accounts {{ A {{ users: [{{user: a, pass: {cut}}}] }} }}"),
+        ),
+        (
+            "password",
+            format!("authorization {{ users: [{{user: a, password: [{HASH}, {cut}]}}] }}"),
+        ),
+    ] {
+        let reason = format!("{key}: the bcrypt hash is cut short, so nobody could log in with it");
+        assert_eq!(rejected(&text), reason, "{text}");
+        options(&text.replace(HASH, cut).replace(cut, HASH));
+    }
+}
+
 #[test]
 fn users_have_names_or_keys() {
     let options = options(&format!(
         "authorization {{ timeout: 3, users: [
            {{user: ann, password: secret, proxy_required: true}}
-           {{username: bob, pass: $2a$11$W2zko, connection_types: [standard, MQTT, Standard]}}
+           {{username: bob, pass: {HASH}, connection_types: [standard, MQTT, Standard]}}
            {{nkey: {USER_KEY}, clients: websocket}}
          ] }}"
     ));
@@ -73,7 +99,7 @@ fn users_have_names_or_keys() {
             },
             User {
                 connection_types: Some(vec![ConnectionType::Standard, ConnectionType::Mqtt]),
-                ..user(password("bob", "$2a$11$W2zko"))
+                ..user(password("bob", HASH))
             },
             User {
                 connection_types: Some(vec![ConnectionType::Websocket]),
@@ -506,8 +532,10 @@ fn a_plain_password_gives_a_warning() {
     let warned = |text: &str| !options(text).warnings().is_empty();
     assert!(warned("authorization { users: [{user: a, password: b}] }"));
     let nameless = ["User \"bob\" has no password: a client can log in with the name alone"];
+    let hashed =
+        format!("authorization {{ users: [{{user: bob}}, {{user: a, password: {HASH}}}] }}");
     for text in [
-        "authorization { users: [{user: bob}, {user: a, password: $2a$11$W2zko}] }",
+        hashed.as_str(),
         "accounts { A { users: [{user: bob}] } }",
         "authorization { users: [{user: a}, {user: bob}] }, no_auth_user: a",
     ] {
@@ -523,15 +551,15 @@ fn a_plain_password_gives_a_warning() {
     assert!(!warned(
         "authorization { users: [{user: a}] }, no_auth_user: a"
     ));
-    assert!(!warned(
-        "authorization { users: [{user: a, password: $2a$11$W2zko}] }"
-    ));
+    assert!(!warned(&format!(
+        "authorization {{ users: [{{user: a, password: {HASH}}}] }}"
+    )));
     assert!(!warned(&format!(
         "authorization {{ users: [{{nkey: {USER_KEY}}}] }}"
     )));
-    assert!(!warned(
-        "accounts { '$SYS' { users: [{user: a, password: $2a$11$W2zko}] } }"
-    ));
+    assert!(!warned(&format!(
+        "accounts {{ '$SYS' {{ users: [{{user: a, password: {HASH}}}] }} }}"
+    )));
 }
 
 #[test]
