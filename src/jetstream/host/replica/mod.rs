@@ -469,13 +469,7 @@ impl StreamReplica {
             return None;
         };
         let group = &mut replica.group;
-        let is_replaced = match view.slot.recovered_stream() {
-            Some(stream) => stale.may_be_replaced(stream.log_mut(), &gaps, group, leader, now),
-            None => {
-                view.slot.sets_files_aside = !gaps.is_empty();
-                view.slot.failure().is_some()
-            }
-        };
+        let is_replaced = stale.handle_offer(view.slot, &gaps, group, leader, now);
         is_replaced.then(|| group.identity().member)
     }
 

@@ -8,6 +8,7 @@
 //! and never deleted. All remaining entries of the previous member are applied to them first.
 
 use crate::cluster::messages::ReplicaStatus;
+use crate::host::slot::StreamSlot;
 use crate::stream::Stream;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -31,15 +32,21 @@ pub(super) struct StaleReplica {
     first_uncommitted: Option<Sequence>,
     /// The sequence ranges that were lost in such holes.
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
-    /// Until when the replica keeps reporting its fork (a history that has diverged) to the leader.
-    /// `None` before the first report.
-    report_fork_until: Option<MonoTime>,
+    fork_report: ForkReport,
     has_sent_testimony: bool,
     /// If the replica founds a new group: the next message to verify.
     pub(super) verify_cursor: Sequence,
     /// If the replica founds a new group: whether its segments have been padded to their former
     /// lengths.
     pub(super) has_padded: bool,
+}
+
+/// The progress of reporting a fork (a history that has diverged) to the leader.
+#[derive(Clone, Copy, Debug)]
+enum ForkReport {
+    NotStarted,
+    RepeatedUntil(MonoTime),
+    Recorded,
 }
 
 /// How long a fork is reported, if the leader does not respond.
@@ -90,7 +97,7 @@ impl StaleReplica {
             has_skipped_hole: false,
             first_uncommitted: None,
             lost_in_holes: Vec::new(),
-            report_fork_until: None,
+            fork_report: ForkReport::NotStarted,
             has_sent_testimony: false,
             verify_cursor: 1,
             has_padded: false,
@@ -104,7 +111,7 @@ impl StaleReplica {
     }
 
     /// Marks the files to be set aside when they are removed. Returns whether they contain all
-    /// entries.
+    /// entries, or can take no more because a write has failed.
     pub(super) fn set_aside(&mut self, log: &mut Log) -> bool {
         self.must_set_aside = true;
         log.quarantine_on_delete();
@@ -113,15 +120,15 @@ impl StaleReplica {
     }
 
     pub(super) fn handle_fork_recorded(&mut self) {
-        self.report_fork_until = Some(MonoTime::ZERO);
+        self.fork_report = ForkReport::Recorded;
     }
 
     /// The previous member, if its entries continue `log`.
     fn continuing_member(&self, log: &Log) -> Option<&Group> {
         let Applied { group, index, .. } = log.applied();
         let previous = &self.previous_member.as_ref()?.group;
-        (previous.identity().group == group && index >= previous.cache_extent().0)
-            .then_some(previous)
+        let (before_cache, _) = previous.cache_extent();
+        (previous.identity().group == group && index >= before_cache).then_some(previous)
     }
 
     /// The term and index of the last entry up to which this replica can give a stream every entry.
@@ -153,7 +160,7 @@ impl StaleReplica {
             .previous_member
             .as_mut()
             .expect("a previous member that continues the log exists");
-        let last = previous_member.group.last().0;
+        let (last, _) = previous_member.group.last();
 
         // Apply the committed entries first, to learn where they end.
         if self.first_uncommitted.is_none() {
@@ -199,48 +206,42 @@ impl StaleReplica {
     /// Handles a leader's snapshot offer to `joiner`, the new member. `gaps` are the sequence
     /// ranges that the leader lacks. Returns whether the files can be replaced now. Until then, the
     /// leader repeats its offer.
-    pub(super) fn may_be_replaced(
+    pub(super) fn handle_offer(
         &mut self,
-        log: &mut Log,
+        slot: &mut StreamSlot,
         gaps: &[(Sequence, Sequence)],
         joiner: &mut Group,
         leader: u64,
         now: MonoTime,
     ) -> bool {
-        if self.status.is_whole
-            && let Some(previous_member) = &self.previous_member
-            && let Some(testimony) = Testimony::from_group(&previous_member.group, u64::MAX)
-            && !gaps.is_empty()
+        let Some(stream) = slot.recovered_stream() else {
+            // Files that are not open may contain any message.
+            slot.sets_files_aside |= self.must_set_aside || !gaps.is_empty();
+            return slot.failure().is_some();
+        };
+        let log = stream.log_mut();
+
+        // The joiner's unsent frames would be dropped with the files, so wait for the next offer
+        // after the first testimony.
+        if !gaps.is_empty()
+            && let Some(testimony) = self.testimony()
         {
             joiner.send(leader, testimony.to_body());
-            // The joiner's unsent frames would be dropped with the files, so wait for the next
-            // offer.
             if !std::mem::replace(&mut self.has_sent_testimony, true) {
                 return false;
             }
         }
 
-        let applied = log.applied().index;
-        let has_unapplied_entries = self
-            .continuing_member(log)
-            .is_some_and(|group| group.last().0 > applied + u64::from(ends_with_hole(group)));
-        self.must_set_aside |= gaps.iter().any(|&(first, last)| {
-            log.first_in(first, last).is_some()
-                || has_unapplied_entries && log.next_sequence() <= last
-        });
+        self.must_set_aside |= self.may_fill_gaps(log, gaps);
         if !self.must_set_aside {
             return true;
         }
-
         if !self.set_aside(log) {
             return false;
         }
 
         // A forked replica first lets the leader record the fork.
-        let deadline = *self
-            .report_fork_until
-            .get_or_insert_with(|| now.after(FORK_REPORT_DURATION));
-        if self.has_forked() && now < deadline {
+        if self.continue_fork_report(now) {
             let state = log.state();
             let time = state.last_time;
             joiner.send(leader, Body::Repair(state.last, RepairStep::Fork { time }));
@@ -248,12 +249,49 @@ impl StaleReplica {
         }
         true
     }
+
+    /// The previous member's account of its log, if that member is intact.
+    fn testimony(&self) -> Option<Testimony> {
+        if !self.status.is_whole {
+            return None;
+        }
+        Testimony::from_group(&self.previous_member.as_ref()?.group, u64::MAX)
+    }
+
+    /// Whether the files, or the entries that they still lack, may have a message in `gaps`.
+    fn may_fill_gaps(&self, log: &Log, gaps: &[(Sequence, Sequence)]) -> bool {
+        let applied = log.applied().index;
+        let has_unapplied_entries = self.continuing_member(log).is_some_and(|group| {
+            let (last_index, _) = group.last();
+            last_index > applied + u64::from(ends_with_hole(group))
+        });
+        gaps.iter().any(|&(first, last)| {
+            log.first_in(first, last).is_some()
+                || has_unapplied_entries && log.next_sequence() <= last
+        })
+    }
+
+    /// Starts the report of a fork, if there is one. Returns whether it must be sent now.
+    fn continue_fork_report(&mut self, now: MonoTime) -> bool {
+        if !self.has_forked() {
+            return false;
+        }
+        match self.fork_report {
+            ForkReport::NotStarted => {
+                self.fork_report = ForkReport::RepeatedUntil(now.after(FORK_REPORT_DURATION));
+                true
+            }
+            ForkReport::RepeatedUntil(deadline) => now < deadline,
+            ForkReport::Recorded => false,
+        }
+    }
 }
 
 /// Whether an unknown number of entries may be missing at the end of a member's log.
 fn ends_with_hole(group: &Group) -> bool {
-    let last = group.last().0;
-    last > group.cache_extent().0 && group.hole_after(last - 1).is_some()
+    let (last, _) = group.last();
+    let (before_cache, _) = group.cache_extent();
+    last > before_cache && group.hole_after(last - 1).is_some()
 }
 
 /// The status that a leaderless member reports to the meta leader.
