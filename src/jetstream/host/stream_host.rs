@@ -502,9 +502,10 @@ impl StreamHost {
                 self.moves
                     .request_wal_release(&self.streams, &mut self.context, key);
             }
+            self.context.scheduler.dirty.push(key);
+
             // A stream's usage is normally recounted when it runs, but the streams of an inactive
             // account do not run.
-            self.context.scheduler.dirty.push(key);
             if self.streams[key].ops_in_flight == 0 {
                 self.view(key).account_work();
             }
