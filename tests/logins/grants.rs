@@ -321,6 +321,15 @@ fn a_device_writes_where_its_grants_say() {
 }
 
 #[test]
+fn a_device_with_grants_subscribes_only_to_inboxes_with_its_name() {
+    const REJECTED: u8 = 0x80;
+    let node = Node::start(Trunkline(2), "one", &config("ORDERS: consume"));
+    let mut device = Hello::clean("d").login("shop", "p").at(&node);
+    assert!(device.subscribe_with("_INBOX/x/1", 0, &[]) >= REJECTED);
+    assert_eq!(device.subscribe_with("_INBOX_shop/x/1", 0, &[]), 0);
+}
+
+#[test]
 fn a_leaf_node_cannot_have_grants() {
     let hub = Node::hub(Trunkline(2), &config("ORDERS: consume"));
     let _leaf = Node::start(

@@ -148,7 +148,11 @@ impl ConnectedUser {
     }
 
     #[cold]
-    fn reject_subscription(&self, subscribe: Subscribe<'_>, context: &mut Context<'_>) {
+    pub(in crate::session) fn reject_subscription(
+        &self,
+        subscribe: Subscribe<'_>,
+        context: &mut Context<'_>,
+    ) {
         let Subscribe {
             subject,
             queue,

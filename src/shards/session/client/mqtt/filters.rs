@@ -161,15 +161,16 @@ impl FilterSet {
                 queue: &queue,
                 sid: &sid,
             };
+            if !is_allowed {
+                user.reject_subscription(subscribe, context);
+                return Err(Reason::NOT_AUTHORIZED);
+            }
+
             user.subscribe(subscribe, context);
             let subscriptions = &mut user.member.subscriptions;
             if subscriptions.find(&sid, context.router).is_none() {
                 filter.unsubscribe(user, context);
-                return Err(if is_allowed {
-                    Reason::QUOTA_EXCEEDED
-                } else {
-                    Reason::NOT_AUTHORIZED
-                });
+                return Err(Reason::QUOTA_EXCEEDED);
             }
         }
 
