@@ -62,6 +62,24 @@ fn a_remote_denies_imports_and_exports() {
 }
 
 #[test]
+fn a_long_deny_list_applies_to_its_end() {
+    let hub = Node::hub(Trunkline(2), "");
+    let entries = Vec::from_iter((0..5000).map(|number| format!("private.{number}")));
+    let lists = format!("deny_imports: {entries:?}");
+    let leaf = Node::start(
+        Trunkline(2),
+        "leaf",
+        &dialling(&hub.url(Port::Leaf, ""), &lists),
+    );
+
+    let subjects = ["private.0", "private.4999", "private.other"];
+    assert_eq!(
+        passing(&hub, &subjects, &leaf, &subjects),
+        ["private.other"]
+    );
+}
+
+#[test]
 fn a_deny_list_resolves_the_account_hash() {
     let hub = Node::hub(Trunkline(2), "");
     let lists = r#"deny_exports: ["private.{{account-hash()}}"]"#;

@@ -215,11 +215,17 @@ impl Route {
                 leaf_remote: Some(leaf_remote),
                 ..AccountFunctions::of_account(account)
             };
+            // The server that dialled enforces its whole lists, however long they are.
+            let max_entries = if self.info.is_dialled {
+                usize::MAX
+            } else {
+                MAX_RULES
+            };
             let resolve = |entries: &[String]| {
                 let resolved = entries
                     .iter()
                     .filter_map(|entry| functions.resolve(entry).ok());
-                patterns(&Vec::from_iter(resolved))
+                patterns(&Vec::from_iter(resolved.take(max_entries)))
             };
             rules.publish.deny.extend(resolve(&edge.deny_imports));
             rules.subscribe.deny.extend(resolve(&edge.deny_exports));
@@ -650,13 +656,12 @@ fn import_subscriptions_for(
         .collect()
 }
 
-/// The entries of another server's list that are plain patterns. An entry with a queue group does
+/// The entries of a list that are plain patterns. An entry with a queue group does
 /// not apply to messages.
 fn patterns(entries: &[String]) -> Vec<String> {
     entries
         .iter()
         .filter(|entry| !entry.contains(' ') && Pattern::new(entry.as_bytes()).is_some())
-        .take(MAX_RULES)
         .cloned()
         .collect()
 }
@@ -676,6 +681,6 @@ fn convert_rules(rules: Option<&Rules>, allows_groups: bool) -> SubjectRules {
     let is_enforced_here = (1..=MAX_RULES).contains(&allow.len());
     SubjectRules {
         allow: is_enforced_here.then(|| patterns(&allow)),
-        deny: patterns(&deny),
+        deny: patterns(&deny[..deny.len().min(MAX_RULES)]),
     }
 }
