@@ -88,5 +88,6 @@ fn a_purge_deletes_the_streams_of_an_account_that_has_lost_jetstream() {
     assert_eq!(server.server().reload(&with), Ok(true));
     let mut client = server.client_of("a");
     assert_eq!(client.must("STREAM.NAMES", "")["total"], 0);
+    assert_eq!(client.request("t", &[], b"").status(), Some(503));
     fill(&mut client, "S", "s", 1);
 }

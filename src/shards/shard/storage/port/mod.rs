@@ -25,7 +25,7 @@ use crate::session::role::Context;
 use crate::session::subscriptions::{Subscribe, Subscriptions};
 use crate::shard::common::Common;
 use crate::shard::slots::Owner;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use throttles::{Throttles, is_remote_publisher};
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
@@ -57,8 +57,8 @@ pub(in crate::shard) struct Port {
     system_subscriptions: Subscriptions,
     /// The sids of the subscriptions that are in the queue group of all servers.
     shared_sids: BTreeSet<Box<[u8]>>,
-    /// While the port is suspended, the subscriptions that it had.
-    suspended: Option<Vec<SavedSubscription>>,
+    /// While the port is suspended, the subscriptions that it will have again, by sid.
+    suspended: Option<BTreeMap<Box<[u8]>, SavedSubscription>>,
     partial_batch: Option<PartialBatch>,
     /// Total number of messages read.
     messages_read: u64,
@@ -87,7 +87,6 @@ enum SubscriptionKind {
 /// A subscription to restore when the port resumes.
 #[derive(Debug)]
 struct SavedSubscription {
-    sid: Box<[u8]>,
     pattern: Box<[u8]>,
     kind: SubscriptionKind,
 }
@@ -332,13 +331,19 @@ impl Port {
     /// Ends a subscription, of whichever kind it is.
     fn unsubscribe(&mut self, id: InterestId, context: &mut Context<'_>) {
         let sid = id.0.to_string();
+        let delivery_sid = delivery_sid(id);
+        if let Some(saved) = &mut self.suspended {
+            saved.remove(sid.as_bytes());
+            saved.remove(delivery_sid.as_bytes());
+        }
+
         for subscriptions in [&mut self.subscriptions, &mut self.system_subscriptions] {
             subscriptions.end_after(sid.as_bytes(), None, None, context);
         }
         self.shared_sids.remove(sid.as_bytes());
 
         self.subscriptions
-            .end_after(delivery_sid(id).as_bytes(), None, None, context);
+            .end_after(delivery_sid.as_bytes(), None, None, context);
     }
 
     /// Whether a subscription is a member of a queue group.
@@ -357,7 +362,7 @@ impl Port {
         }
 
         let interest = &context.router.interest;
-        let mut saved = Vec::new();
+        let mut saved = BTreeMap::new();
         for (subscriptions, kind) in [
             (&self.subscriptions, SubscriptionKind::Own),
             (&self.system_subscriptions, SubscriptionKind::InSystem),
@@ -365,15 +370,15 @@ impl Port {
             for id in subscriptions.ids() {
                 let sid = interest.subscription(id).sid.as_slice();
                 let is_shared = self.shared_sids.contains(sid);
-                saved.push(SavedSubscription {
-                    sid: sid.into(),
+                let subscription = SavedSubscription {
                     pattern: interest.pattern_of_subscription(id).1.into(),
                     kind: if is_shared {
                         SubscriptionKind::Shared
                     } else {
                         kind
                     },
-                });
+                };
+                saved.insert(sid.into(), subscription);
             }
         }
         self.suspended = Some(saved);
@@ -385,7 +390,8 @@ impl Port {
 
     /// Restores the subscriptions that [`Port::suspend`] ended.
     pub(super) fn resume(&mut self, context: &mut Context<'_>) {
-        for SavedSubscription { sid, pattern, kind } in self.suspended.take().unwrap_or_default() {
+        for (sid, SavedSubscription { pattern, kind }) in self.suspended.take().unwrap_or_default()
+        {
             self.subscribe(&sid, &pattern, kind, context);
         }
     }
@@ -404,6 +410,12 @@ impl Port {
         kind: SubscriptionKind,
         context: &mut Context<'_>,
     ) {
+        if let Some(saved) = &mut self.suspended {
+            let pattern = pattern.into();
+            saved.insert(sid.into(), SavedSubscription { pattern, kind });
+            return;
+        }
+
         let mut subscribe = Subscribe {
             subject: pattern,
             queue: b"",
