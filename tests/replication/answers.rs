@@ -331,6 +331,39 @@ fn lists_that_a_killed_leader_of_the_catalog_has_got_have_no_unknown_outcome() {
 }
 
 #[test]
+fn a_list_that_waits_for_a_stream_survives_a_stepdown_of_the_catalog_leader() {
+    const STEPDOWN: &str = "META.LEADER.STEPDOWN";
+    let mut cluster = Cluster::start(trunkline(), 3);
+    cluster.client().add_stream("S", json!({}));
+    cluster.settled("S", 3);
+    let paused = cluster.leader("S");
+    let _repeats = Repeats::allow();
+    if cluster.catalog_leader() == paused {
+        let other = cluster.others(paused)[0];
+        cluster.admin().must(STEPDOWN, cluster.preferring(other));
+        eventually("another leads", || {
+            require(cluster.catalog_leader() == other, other)
+        });
+    }
+    let old = cluster.catalog_leader();
+    let mut client = cluster[old].client();
+    let mut admin = cluster[old].admin();
+
+    cluster[paused].signal("STOP");
+    let reply = client.begin("$JS.API.STREAM.LIST", &[], "");
+    client.must("STREAM.NAMES", EMPTY);
+    admin.must(STEPDOWN, cluster.preferring(3 - old - paused));
+    eventually("it has stepped down", || {
+        let leader = cluster[old].page("/jsz")["meta_cluster"]["leader"].take();
+        require(leader != cluster[old].name, leader)
+    });
+    cluster[paused].signal("CONT");
+
+    let answer = answers(&mut client, &[reply]).remove(0).json();
+    assert_eq!(code(&answer), 0, "{answer}");
+}
+
+#[test]
 fn a_leader_that_was_removed_in_a_pause_denies_no_stored_message() {
     let mut cluster = Cluster::start_impatient(trunkline(), 4);
     cluster.client().add_stream("S", json!({}));

@@ -197,6 +197,11 @@ impl StatsQueries {
         debug_assert!(query.infos.len() <= query.streams.len());
     }
 
+    /// Abandons the queries, and returns their unanswered requests.
+    pub(super) fn into_requests(self) -> impl Iterator<Item = ClientRequest> {
+        (self.in_progress.into_values()).map(|query| query.client_request)
+    }
+
     /// Responds to the requests that have all their stats, and to those that have timed out.
     pub(super) fn complete_ready(&mut self, usage: &Usage, context: &mut Context) {
         let done = self

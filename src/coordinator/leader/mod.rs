@@ -166,6 +166,9 @@ impl MetaLeader {
             }
         }
 
+        for request in self.stats_queries.into_requests() {
+            requests.enqueue(request, context);
+        }
         while let Some(queued) = self.queue.pop() {
             requests.enqueue(queued.request, context);
         }
