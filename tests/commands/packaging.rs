@@ -63,7 +63,8 @@ fn the_installed_configurations_are_valid() {
 #[test]
 fn commented_options_are_valid() {
     let config = fs::read_to_string(packaged("trunkline.conf")).expect("a file");
-    let whole = with_all_it_offers(&config);
+    // The user must complete the hashes.
+    let whole = with_all_it_offers(&config).replace("$…", &format!("${}", ".".repeat(53)));
     for offered in [
         "\nauthorization {",
         "\nlame_duck_duration: \"2m\"",
