@@ -65,7 +65,7 @@ fn a_remote_denies_imports_and_exports() {
 fn a_long_deny_list_applies_to_its_end() {
     let hub = Node::hub(Trunkline(2), "");
     let entries = Vec::from_iter((0..5000).map(|number| format!("private.{number}")));
-    let lists = format!("deny_imports: {entries:?}");
+    let lists = format!("deny_exports: {entries:?}");
     let leaf = Node::start(
         Trunkline(2),
         "leaf",
@@ -74,7 +74,7 @@ fn a_long_deny_list_applies_to_its_end() {
 
     let subjects = ["private.0", "private.4999", "private.other"];
     assert_eq!(
-        passing(&hub, &subjects, &leaf, &subjects),
+        passing(&leaf, &subjects, &hub, &subjects),
         ["private.other"]
     );
 }
