@@ -179,7 +179,11 @@ fn expensive_a_replicated_consumer_of_2_10_keeps_its_start_at_the_last_message()
     let cluster = Cluster::start(nats(10), 3);
     let new = StoringServer::start(trunkline());
     let mut old = ApiClient::join(cluster[0].server(), "");
-    add(&mut old, "S", json!({"num_replicas": 3}));
+    // nats-server 2.10 is healthy before its meta leader counts all peers as online.
+    eventually("the old cluster can place three replicas", || {
+        let answer = old.api("STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#);
+        require(answer["error"].is_null(), answer)
+    });
     let leader = await_count(&mut old, "S", 0)["cluster"]["leader"].take();
     let mut old = ApiClient::join(cluster[cluster.named(&leader).unwrap()].server(), "");
     (1..=50).for_each(|it| store(&mut old, "S", &[], &it.to_string()));
