@@ -95,7 +95,7 @@ pub(crate) enum Mutant {
     FalseRoom,
     /// Frames have no digest, and copies no checks.
     UncheckedHistory,
-    /// The servers do not tell each other their clocks.
+    /// A server's clock has no witness, because the two others report wrong ones.
     OwnClock,
     /// A start takes a power cut for a kill.
     SamePageCache,

@@ -235,7 +235,7 @@ impl Links {
             match self.mutant {
                 Mutant::UncommittedCopy => wiretap::falsify_copy(&mut sent),
                 Mutant::UncheckedHistory => sent = wiretap::without_checks(&sent).unwrap_or(sent),
-                Mutant::OwnClock => wiretap::hide_clock(&mut sent),
+                Mutant::OwnClock => wiretap::falsify_clock(&mut sent, end.server),
                 Mutant::KeepPulls => wiretap::spoil_withdrawal(&mut sent),
                 _ => {}
             }

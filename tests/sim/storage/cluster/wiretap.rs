@@ -112,10 +112,19 @@ pub(super) fn without_checks(sent: &[u8]) -> Option<Vec<u8>> {
     ))
 }
 
-/// Gives the clock in a beat a name that no server knows.
-pub(super) fn hide_clock(sent: &mut [u8]) {
-    if let Some(at) = memchr::memmem::find(sent, b"\"clock\":") {
-        sent[at + 1] = b'b';
+/// Moves the clock in a heartbeat by decades: the first server's back, and the third's forward. The
+/// second server's own clock is then always the median.
+pub(super) fn falsify_clock(sent: &mut [u8], server: usize) {
+    const FIELD: &[u8] = b"\"clock\":{\"time\":";
+    let Some(at) = memchr::memmem::find(sent, FIELD) else {
+        return;
+    };
+
+    let first_digits = &mut sent[at + FIELD.len()..][..2];
+    match server {
+        0 => first_digits.copy_from_slice(b"10"),
+        2 => first_digits.copy_from_slice(b"30"),
+        _ => {}
     }
 }
 
