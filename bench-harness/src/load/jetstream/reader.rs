@@ -78,6 +78,8 @@ pub(crate) fn read(
                     payload: message.payload,
                 });
             }
+            // A late response to an earlier request or publish on this connection.
+            None if message.subject != inbox.as_bytes() => {}
             // In a cluster, our server may not know the new consumer's subscription yet.
             None if message.is_no_responders && received == 0 => should_retry = true,
             None => end_status = Some(describe_status(message.header)),
