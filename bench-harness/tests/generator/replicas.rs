@@ -53,10 +53,14 @@ fn idle_streams_have_their_cost() {
 
 #[test]
 fn a_stream_goes_on_without_its_leader() {
-    let ran = passed("failover --first nats-server --replicas 3 --missed 1k --pairs 1 --json -");
-    let trials: Trials = serde_json::from_value(ran.json()).unwrap();
-    for key in ["killed_ns", "paused_ns", "caught_up_ns"] {
-        assert!(trials.rounds[0]["nats-server"][key] > 0.0, "{ran:?}");
+    // Trunkline answers the publishes to its paused leader late, while the long stream is verified.
+    for (server, missed) in [("nats-server", "1k"), ("trunkline", "200k")] {
+        let options = format!("--first {server} --replicas 3 --missed {missed} --pairs 1");
+        let ran = passed(&format!("failover {options} --json -"));
+        let trials: Trials = serde_json::from_value(ran.json()).unwrap();
+        for key in ["killed_ns", "paused_ns", "caught_up_ns"] {
+            assert!(trials.rounds[0][server][key] > 0.0, "{ran:?}");
+        }
     }
 }
 
