@@ -225,7 +225,7 @@ impl Route {
                 let resolved = entries
                     .iter()
                     .filter_map(|entry| functions.resolve(entry).ok());
-                patterns(&Vec::from_iter(resolved.take(max_entries)))
+                patterns(&Vec::from_iter(resolved), max_entries)
             };
             rules.publish.deny.extend(resolve(&edge.deny_imports));
             rules.subscribe.deny.extend(resolve(&edge.deny_exports));
@@ -656,12 +656,13 @@ fn import_subscriptions_for(
         .collect()
 }
 
-/// The entries of a list that are plain patterns. An entry with a queue group does
-/// not apply to messages.
-fn patterns(entries: &[String]) -> Vec<String> {
+/// The first `max` entries of a list that are plain patterns. An entry with a queue group does not
+/// apply to messages.
+fn patterns(entries: &[String], max: usize) -> Vec<String> {
     entries
         .iter()
         .filter(|entry| !entry.contains(' ') && Pattern::new(entry.as_bytes()).is_some())
+        .take(max)
         .cloned()
         .collect()
 }
@@ -680,7 +681,7 @@ fn convert_rules(rules: Option<&Rules>, allows_groups: bool) -> SubjectRules {
     // The remote server enforces a longer list itself.
     let is_enforced_here = (1..=MAX_RULES).contains(&allow.len());
     SubjectRules {
-        allow: is_enforced_here.then(|| patterns(&allow)),
-        deny: patterns(&deny[..deny.len().min(MAX_RULES)]),
+        allow: is_enforced_here.then(|| patterns(&allow, MAX_RULES)),
+        deny: patterns(&deny, MAX_RULES),
     }
 }
