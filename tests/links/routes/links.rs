@@ -3,6 +3,7 @@
 use crate::links::mesh::{Config, LONG, QUIET, next_info, page, poll, say};
 use crate::support::peer::{Peer, info_line};
 use crate::support::{Launch, Server};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 fn start(launch: Launch, name: &str, cluster: &str, seeds: &[&Server]) -> Server {
@@ -59,6 +60,38 @@ fn new_permissions_announce_only_what_is_new(launch: Launch) {
     assert_eq!(lines, ["RS+ $G b"]);
     reload(&server, &imports(", c"));
     assert_eq!(interest(&server, &mut peer), ["RS+ $G c"]);
+}
+
+#[test]
+fn a_reload_withdraws_the_interest_of_an_unfinished_list() {
+    let denied = r#"permissions { import { deny: "x.>" } }"#;
+    let server = start(Launch::trunkline(2), "s", denied, &[]);
+    let mut client = server.join(QUIET);
+    let padding = "p".repeat(2000);
+    let lines: String = (0..8000)
+        .map(|number| format!("SUB x.{number}.{padding} {number}\r\n"))
+        .collect();
+    say(&mut client, &lines);
+    client.sync().expect("the server answers");
+    let mut peer = Peer::new(server.route_port(), "P");
+    peer.tell("");
+
+    // The list is larger than the sockets' buffers, so it stalls after the peer's first read.
+    reload(&server, "");
+    let mut lines = vec![peer.line()];
+    reload(&server, denied);
+    lines.extend(peer.tell(""));
+
+    let mut announced = BTreeSet::new();
+    for line in &lines {
+        if let Some(subject) = line.strip_prefix("RS+ $G x.") {
+            announced.insert(subject);
+        } else if let Some(subject) = line.strip_prefix("RS- $G x.") {
+            announced.remove(subject);
+        }
+    }
+    assert!(lines[0].starts_with("RS+ $G x."));
+    assert_eq!(announced.len(), 0);
 }
 
 fn a_narrower_export_ends_the_interest_of_other_servers(launch: Launch) {

@@ -3,6 +3,7 @@
 //! A listing sends them one pattern at a time. A new link gets all subscriptions. After a
 //! permission change on either server, the link gets those that the remote server may be missing.
 
+use std::mem;
 use trunkline_base::ids::Slot;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, SubjectRules};
@@ -21,6 +22,9 @@ pub(super) struct Listing {
     relayed: Option<RelayCursor>,
     /// After a reload, the policy under which the last list was sent.
     old_policy: Option<LinkPolicy>,
+    /// The policies that came and went during this listing. Part of the list was sent under each,
+    /// so each needs a further pass to withdraw what is no longer imported.
+    interim_policies: Vec<LinkPolicy>,
     scope: ListingScope,
 }
 
@@ -66,16 +70,35 @@ impl Listing {
     }
 
     /// Merges this unfinished listing with `next`. The result starts over with all subscriptions,
-    /// and keeps the older policy.
+    /// and keeps the policies of both.
     pub(super) fn merged(self, next: Listing) -> Listing {
+        let mut policies = self.old_policy.into_iter().chain(next.old_policy);
         Listing {
-            old_policy: self.old_policy.or(next.old_policy),
+            old_policy: policies.next(),
+            interim_policies: policies.chain(self.interim_policies).collect(),
             ..Listing::default()
         }
     }
 
     /// Sends the next pattern over the link. Returns `false` at the end.
     pub(super) fn send_next(&mut self, slot: Slot, router: &mut Router) -> bool {
+        self.continue_pass(slot, router) || self.start_next_pass()
+    }
+
+    /// Returns `false` if no pass is left.
+    fn start_next_pass(&mut self) -> bool {
+        let Some(policy) = self.interim_policies.pop() else {
+            return false;
+        };
+        *self = Listing {
+            interim_policies: mem::take(&mut self.interim_policies),
+            ..Listing::for_import_change(policy)
+        };
+        true
+    }
+
+    /// Returns `false` at the end of the pass.
+    fn continue_pass(&mut self, slot: Slot, router: &mut Router) -> bool {
         let old = self.old_policy.as_ref();
         if let Some(cursor) = &mut self.relayed {
             return interest_updates::send_next_relayed_interest(router, slot, cursor, old);
