@@ -16,6 +16,8 @@ struct Content {
 }
 
 impl Secret {
+    pub const BCRYPT_LENGTH: usize = 60;
+
     pub fn new(text: impl Into<String>) -> Secret {
         let text: String = text.into();
         Secret::from_bytes(text.into_bytes())
@@ -69,6 +71,12 @@ impl Secret {
             [b'$', b'2', b'a' | b'b' | b'x' | b'y', b'$', tens, ones, b'$', ..]
                 if tens.is_ascii_digit() && ones.is_ascii_digit()
         )
+    }
+
+    /// Whether this begins like a bcrypt hash but is too short for one, so it matches no password.
+    pub fn is_truncated_hash(&self) -> bool {
+        let length = self.expose_bytes().trim_ascii_end().len();
+        self.looks_like_bcrypt() && length < Secret::BCRYPT_LENGTH
     }
 }
 

@@ -62,6 +62,11 @@ impl OptionsBuilder {
                 text: text.to_owned(),
             })
         };
+        // Those of a file were checked with their positions, so these come from flags.
+        if password.is_truncated_hash() || token.is_truncated_hash() {
+            return conflict("the bcrypt hash is cut short, so nobody could log in with it");
+        }
+
         // In this tuple, `true` means that the value is absent.
         let single_login = match (user.is_empty(), password.is_empty(), token.is_empty()) {
             (true, true, true) => Auth::None,

@@ -290,10 +290,11 @@ fn a_token_and_a_user_exclude_each_other() {
     assert_eq!(error(&["--user", "u", "--auth", "t"]), both);
     assert_eq!(error(&["--pass", "p", "--auth", "t"]), both);
     assert_eq!(error(&["--pass", "p"]), "a password needs a user");
-    assert_eq!(
-        options(&["--user", "u", "--pass", "$2a$11$abc"]).auth,
-        user("$2a$11$abc")
-    );
+    let hash = format!("$2a$11${}", "a".repeat(53));
+    assert_eq!(options(&["--user", "u", "--pass", &hash]).auth, user(&hash));
+    let cut_short = "the bcrypt hash is cut short, so nobody could log in with it";
+    assert_eq!(error(&["--user", "u", "--pass", &hash[..59]]), cut_short);
+    assert_eq!(error(&["--auth", &format!("{hash:.59}\n")]), cut_short);
     let shown = format!("{:?}", options(&["--user", "u", "--pass", "hunter2"]));
     assert!(
         shown.contains("[REDACTED]") && !shown.contains("hunter2"),

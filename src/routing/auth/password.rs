@@ -52,7 +52,7 @@ impl Password {
         };
         for secret in std::iter::once(configured).chain(configured.alternative()) {
             if secret.looks_like_bcrypt() {
-                password.hashes.push(with_canonical_salt(secret));
+                password.hashes.push(canonical_hash(secret));
             } else {
                 password.plain.push(secret.clone());
             }
@@ -181,11 +181,13 @@ impl PasswordCheck {
     }
 }
 
-/// Clears the unused bits of the salt, whose 22 characters encode 16 bytes plus four spare bits.
-/// Some programs set these bits. Go ignores them, but the `bcrypt` crate rejects such a hash.
-fn with_canonical_salt(hash: &Secret) -> Secret {
+/// Removes what Go ignores, but the `bcrypt` crate rejects: text after the hash, such as a newline,
+/// and the unused bits of the salt. Its 22 characters encode 16 bytes plus four spare bits, which
+/// some programs set.
+fn canonical_hash(hash: &Secret) -> Secret {
     const SALT_LAST_INDEX: usize = "$2a$10$".len() + 21;
     let mut bytes = hash.expose().as_bytes().to_vec();
+    bytes.truncate(Secret::BCRYPT_LENGTH);
     if let Some(last) = bytes.get_mut(SALT_LAST_INDEX) {
         // Keep the top two of the character's six bits, in bcrypt's base64 alphabet.
         *last = match *last {

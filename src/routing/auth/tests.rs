@@ -155,6 +155,9 @@ fn bcrypt_is_left_to_whoever_has_the_time() {
     let noisy = format!("{salt}{noisy}{}", &rest[1..]);
     let users_noisy = directory(|options| options.auth = Auth::Users(vec![user("ann", &noisy)]));
     assert_eq!(name_of(&users_noisy, right).as_deref(), Some("ann"));
+    let padded = format!("{hash} \n");
+    let users_padded = directory(|options| options.auth = Auth::Users(vec![user("ann", &padded)]));
+    assert_eq!(name_of(&users_padded, right).as_deref(), Some("ann"));
     let damaged =
         directory(|options| options.auth = Auth::Token(Secret::new("$2a$04$damaged hash")));
     assert!(granted(&damaged, r#"{"auth_token":""}"#).is_none());

@@ -571,16 +571,13 @@ fn unknown_field(key: &str, path: &str, section: &str) -> String {
 }
 
 const ERRORS_MAX: usize = 20;
-/// Keys whose values must not come from an empty variable.
+/// Keys whose values must not be empty by accident, or a truncated hash.
 const SECRETS: &[&str] = &["password", "token"];
 
 /// Whether a secret, or any in a list, begins like a bcrypt hash but is too short for one.
 fn has_truncated_hash(value: &Value) -> bool {
-    const BCRYPT_LENGTH: usize = 60;
     match value {
-        Value::Text(text) => {
-            text.len() < BCRYPT_LENGTH && model::Secret::new(&**text).looks_like_bcrypt()
-        }
+        Value::Text(text) => model::Secret::new(&**text).is_truncated_hash(),
         Value::List(list) => (list.elements.iter()).any(|(_, secret)| has_truncated_hash(secret)),
         _ => false,
     }
