@@ -74,6 +74,15 @@ impl Password {
         }
     }
 
+    /// Whether every password that matches `other` is bound to match this one.
+    pub(super) fn includes(&self, other: &Password) -> bool {
+        let has_all = |own: &[Secret], others: &[Secret]| {
+            let is_listed = |secret| own.iter().any(|listed| is_same_secret(listed, secret));
+            others.iter().all(is_listed)
+        };
+        has_all(&self.plain, &other.plain) && has_all(&self.hashes, &other.hashes)
+    }
+
     /// The bcrypt cost whose work is enough to check all hashes. `None` for plain passwords and
     /// malformed hashes.
     pub(super) fn cost(&self) -> Option<u32> {

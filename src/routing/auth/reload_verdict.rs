@@ -2,7 +2,7 @@
 //!
 //! | the client's user | the client |
 //! |---|---|
-//! | is unchanged | is unaffected |
+//! | is unchanged, or has gained a second password | is unaffected |
 //! | has new permissions | gets them |
 //! | has a new password | must have sent the new one in its `CONNECT` |
 //! | is removed, or in another account | is closed without an error, and reconnects |
@@ -127,12 +127,12 @@ impl Directory {
             return ReloadVerdict::Unchanged;
         }
 
-        // The login stays valid if it had the same credentials, and meets the user's new
+        // The login stays valid if its credentials still do, and it meets the user's new
         // restrictions. These are the restrictions that `authenticate_user` checks.
         let meets_restrictions = user.config.allows_connection_type(attempt.connection_type)
             && !self.lacks_certificate_for(user)
             && (!user.config.proxy_required || used_proxy);
-        if old_user.config.credentials != user.config.credentials || !meets_restrictions {
+        if !user.accepts_credentials_of(old_user) || !meets_restrictions {
             return ReloadVerdict::Reauthenticate;
         }
         ReloadVerdict::Changed(self.deny_callout_requests(user.identity.clone()))

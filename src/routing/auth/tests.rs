@@ -359,8 +359,17 @@ fn who_has_not_come_as_is_wanted_now_is_asked_again() {
         proxy_required: true,
         ..bob()
     };
+    let rotating = |first: &str, second: &str| User {
+        credentials: Credentials::Password {
+            name: "bob".to_owned(),
+            password: Secret::new(first).with_alternative(Secret::new(second)),
+        },
+        ..bob()
+    };
     for (after, signature, expected) in [
         (options(bob(), &both), "", "same"),
+        (options(rotating("new", "b"), &both), "", "changed"),
+        (options(rotating("new", "other"), &both), "", "unproven"),
         (options(by(ConnectionType::Standard), &both), "", "changed"),
         (options(by(ConnectionType::Mqtt), &both), "", "unproven"),
         (options(proxied.clone(), &both), "", "unproven"),
