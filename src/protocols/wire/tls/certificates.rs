@@ -5,7 +5,7 @@
 //! whose signature scheme the client supports. Otherwise it gets the first supported certificate
 //! or, if there is none, the first configured one, as in Go.
 
-use super::{peer, pem_file};
+use super::{Failure, peer, pem_file};
 use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -99,7 +99,8 @@ pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<Certif
             "the private key in {key_path} does not match the public key in {certificate_path}"
         )),
         Err(error) => Err(format!(
-            "the certificate in {certificate_path} cannot be used: {error}"
+            "the certificate in {certificate_path} cannot be used: {}",
+            Failure::from_error(&error, &[]).text
         )),
     }
 }
