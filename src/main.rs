@@ -111,12 +111,15 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
 
 /// Validates the options of a file, and with `--test_reload` the switch to another file.
 fn check(program: &str, request: &FileRequest, options: &Options) -> ExitCode {
-    if let Err(error) = supervisor::check(options) {
-        show_error(format_args!("{program}: {error}"));
-        return ExitCode::FAILURE;
-    }
+    let warnings = match supervisor::check(options) {
+        Ok(warnings) => warnings,
+        Err(error) => {
+            show_error(format_args!("{program}: {error}"));
+            return ExitCode::FAILURE;
+        }
+    };
 
-    if let Some(warning) = migrate::warning(options) {
+    for warning in warnings.into_iter().chain(migrate::warning(options)) {
         show_error(format_args!("{program}: warning: {warning}"));
     }
     let file = options.config_file.as_ref();

@@ -193,3 +193,25 @@ fn the_printed_cluster_serves_and_rotates_its_credentials() {
     assert!(!log_in(&site.servers[0], &new_ca, user("web", "old")).1);
     assert!(log_in(&site.servers[0], &new_ca, user("web", "new")).1);
 }
+
+#[test]
+fn a_certificate_that_the_other_servers_would_reject_is_reported() {
+    let warning = "will reject routes with the certificate in";
+    let site = Site::start(&authority());
+    let file = site.folder.path().join("checked.conf");
+    fs::write(&file, site.config(0, "old")).expect("a file");
+    let check = || {
+        let mut command = Launch::trunkline(2).command();
+        let output = command.args(["-t", "-c"]).arg(&file).output();
+        let output = output.expect("the check runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    assert!(!check().contains(warning));
+    assert!(!site.servers[0].log().contains(warning));
+
+    site.present(&authority());
+    assert!(check().contains(warning));
+    site.reload("old");
+    assert!(site.servers[0].logs_within(warning, TEST_TIMEOUT));
+}

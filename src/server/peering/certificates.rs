@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_configuration::config::{Gateway, Leafnodes, Options, Tls};
-use trunkline_net::tls_files::{self, connector};
+use trunkline_net::tls_files::{self, ThisMachine, connector};
 use trunkline_protocols::wire::tls::Expiry;
-use trunkline_protocols::wire::tls::{Acceptor, Connector};
+use trunkline_protocols::wire::tls::{Acceptor, Connector, own_trust};
 
 /// The TLS acceptors and connectors of all links, with their certificates.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +75,9 @@ impl Certificates {
             && let Some(tls) = block_if_selected(cluster.tls.as_ref(), should_load)
         {
             self.routes = Some(load_endpoints(tls, &cluster.routes, warn)?);
+            own_trust::warning(tls, &ThisMachine)
+                .into_iter()
+                .for_each(warn);
         }
         if let Some(gateway) = &options.gateway {
             self.load_gateways(gateway, should_load, warn)?;

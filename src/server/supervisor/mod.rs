@@ -74,7 +74,8 @@ use process_files::PortsFile;
 use reload::{Reloading, Running};
 use service_manager::ServiceManager;
 use signals::Inbox;
-use std::collections::VecDeque;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{Receiver, Sender};
 use std::thread::JoinHandle;
 use trunkline_base::clock::MonoTime;
@@ -123,20 +124,25 @@ pub fn run(
     code
 }
 
-/// Validates the options as startup would, without starting anything.
+/// Validates the options as startup would, without starting anything. Returns the warnings about
+/// the certificates.
 ///
 /// # Errors
 /// The error that startup would report.
-pub fn check(options: &Options) -> Result<(), String> {
+pub fn check(options: &Options) -> Result<BTreeSet<String>, String> {
     // nats-server also reads certificates when it checks a file.
-    TlsBlocks::load(options, |_| {})?;
+    let warnings = RefCell::new(BTreeSet::new());
+    TlsBlocks::load(options, |text| {
+        warnings.borrow_mut().insert(text);
+    })?;
+
     monitor::Port::check(options)?;
     archive::open_bucket(options)?;
     store_limits::detect_limits(&mut options.clone())?;
     options.trust().map(TokenSource::new).transpose()?;
     Accounts::compile(&options.accounts, options.system_account)
         .map_err(|error| error.to_string())?;
-    Ok(())
+    Ok(warnings.into_inner())
 }
 
 /// The message for a thread that could not be spawned.

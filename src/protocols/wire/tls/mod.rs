@@ -28,6 +28,7 @@ mod curve_p521;
 mod expiry;
 mod failure;
 pub mod handshake;
+pub mod own_trust;
 pub mod peer;
 mod pem_file;
 mod rate;
