@@ -18,6 +18,7 @@ use crate::support::require;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::thread;
@@ -348,6 +349,8 @@ fn examples_in_the_documentation_are_valid() {
     ] {
         fs::copy(certificates.join(source), folder.join(name)).expect("a copied certificate");
     }
+    let private = fs::Permissions::from_mode(0o600);
+    fs::set_permissions(folder.join("server-key.pem"), private).expect("a private key");
     for (name, text) in [
         ("limits.conf", "max_connections: 1000\n"),
         (
