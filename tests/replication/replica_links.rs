@@ -216,31 +216,6 @@ fn a_message_that_a_narrow_link_carries_for_long_gets_no_error() {
 }
 
 #[test]
-fn a_busy_leader_sends_no_frame_for_the_commit_alone() {
-    let cluster = Cluster::start(Launch::trunkline(1), 3);
-    cluster
-        .client()
-        .add_stream("S", json!({"storage": "memory"}));
-    cluster.settled("S", 3);
-    await_direct_frames(&cluster, &["S"]);
-    let leader = &cluster[cluster.leader("S")];
-    let mut client = leader.client();
-    let mut last = 0;
-    // A round counts only if the machine lets the client publish within a millisecond of its ack.
-    eventually("a publish costs fewer than three frames", || {
-        let before = by_shard(leader, "link_frames_sent_total")[0];
-        for _ in 0..100 {
-            last = client.store("S.a", &[], "a");
-        }
-        let frames = by_shard(leader, "link_frames_sent_total")[0] - before;
-        require(frames < 300.0, frames)
-    });
-    for member in &cluster.members {
-        member.await_replica("S", last);
-    }
-}
-
-#[test]
 fn a_link_that_the_network_has_forgotten_is_replaced() {
     let (cluster, proxies) = behind_proxies();
     for member in &cluster.members {

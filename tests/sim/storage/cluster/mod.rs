@@ -32,7 +32,7 @@ pub(super) struct Cluster {
     /// Whether servers learn which routes are down. That matters once a majority has no store.
     reports_routes: bool,
     /// A step with work takes up to so many microseconds.
-    step_micros: u32,
+    pub(super) step_micros: u32,
 }
 
 /// The faults of links end no later than this after their time.

@@ -22,6 +22,8 @@ pub(in crate::storage) struct Wiretap {
     pub(in crate::storage) last_frame_at: MonoTime,
     /// Requests for pre-votes so far. A leader that hands over causes none.
     pub(in crate::storage) campaigns: u64,
+    /// Appends without entries so far. They carry only the commit index.
+    pub(in crate::storage) empty_appends: u64,
     pub(in crate::storage) seen: Seen,
 }
 
@@ -207,6 +209,7 @@ impl Wiretap {
             _ => return Ok(()),
         };
         self.campaigns += u64::from(kind == PRE_VOTE);
+        self.empty_appends += u64::from(kind == APPEND && message.entries.is_empty());
         let key = (tokens[0].to_owned(), stream.to_owned(), frame.group);
         let group = self.groups.entry(key).or_default();
         let term = message.term;

@@ -13,7 +13,9 @@
 //! | `operator` | what the stories see of the servers, and do to them |
 //! | `narrow_leaf` | copies and dead letters cross a narrow link to a leaf node |
 //! | `late_acks` | an ack comes after a crash has forgotten its delivery |
+//! | `commit_notices` | a client publishes as soon as it has an ack, or pauses first |
 
+mod commit_notices;
 mod damage;
 mod late_acks;
 mod machines;
