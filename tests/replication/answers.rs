@@ -165,6 +165,10 @@ fn the_next_leader_ends_the_pulls_of_a_killed_one() {
     let pull = long_pull(&cluster, &mut client);
     // The followers hear of a pull a moment after it has come.
     std::thread::sleep(Duration::from_millis(300));
+    // These answers show that the leader has run since then.
+    for index in cluster.others(leader) {
+        cluster[index].client().consumer("S", "C");
+    }
     cluster[leader].stop("KILL");
     assert_leadership_change(&answers(&mut client, &[pull])[0]);
 
@@ -305,6 +309,7 @@ fn requests_that_a_killed_leader_has_got_are_answered_by_their_own_server() {
         client.begin("$JS.API.STREAM.PURGE.S", &[], ""),
         client.begin("$JS.API.CONSUMER.INFO.S.C", &[], ""),
     ];
+    client.sync();
     std::thread::sleep(Duration::from_millis(300));
     cluster[leader].stop("KILL");
     let all = [(); 2].map(|()| client.any_answer(PATIENCE).expect("an answer"));

@@ -63,6 +63,12 @@ impl Client {
         })
     }
 
+    /// Waits until the server has handled all that was sent. No answer may be due.
+    pub(super) fn sync(&mut self) {
+        self.raw.patience(PATIENCE);
+        self.raw.sync().expect("the server answers");
+    }
+
     pub(super) fn repeats(&self) -> bool {
         self.is_nats_server_store || Repeats::are_allowed()
     }

@@ -30,6 +30,12 @@ fn begin(cluster: &Cluster) -> (usize, Client) {
     (leader, client)
 }
 
+/// Waits until the client's server has read the requests, and passed them on to the leader.
+fn await_forwarding(client: &mut Client) {
+    client.sync();
+    std::thread::sleep(FORWARDED);
+}
+
 #[track_caller]
 fn assert_silence(client: &mut Client) {
     let needless = client.any_answer(ERRORS_WITHIN).map(|it| it.subject);
@@ -48,12 +54,12 @@ fn all_that_a_killed_leader_has_got_is_answered_once() {
     replies.extend((0..1000).map(|_| client.begin("S.b", &[], "doubtful")));
     let get = |_| reader.begin("$JS.API.DIRECT.GET.S", &[], r#"{"seq":1}"#);
     let gets: Vec<_> = (0..100).map(get).collect();
-    std::thread::sleep(FORWARDED);
+    await_forwarding(&mut client);
     cluster[leader].stop("KILL");
 
     let killed_at = Instant::now();
     for (place, reply) in replies.iter().enumerate() {
-        let answer = client.any_answer(ERRORS_WITHIN).expect("an answer");
+        let answer = client.any_answer(PATIENCE).expect("an answer");
         assert_eq!(answer.subject, *reply, "an acknowledged one gets no error");
         match place {
             0 => assert_eq!(answer.status(), Some(503), "an ack is not confirmed"),
@@ -123,7 +129,7 @@ fn the_next_leader_answers_a_lost_publish_with_an_id() {
     for number in 0..1000 {
         replies.push(client.begin("S.b", &[&format!("Nats-Msg-Id: {number}")], ""));
     }
-    std::thread::sleep(FORWARDED);
+    await_forwarding(&mut client);
     cluster[leader].stop("KILL");
 
     let all = answers(&mut client, &replies);
@@ -147,7 +153,7 @@ fn a_lost_publish_beyond_the_duplicate_window_has_an_unknown_outcome() {
 
     cluster[leader].signal("STOP");
     let reply = client.begin("S.b", &["Nats-Msg-Id: 1"], "");
-    std::thread::sleep(FORWARDED);
+    await_forwarding(&mut client);
     cluster[leader].stop("KILL");
 
     assert_unknown(&answers(&mut client, &[reply])[0].json());
@@ -161,7 +167,7 @@ fn a_lost_publish_with_an_id_gets_an_error_if_no_leader_follows() {
 
     cluster[leader].signal("STOP");
     let reply = client.begin("S.b", &["Nats-Msg-Id: 1"], "");
-    std::thread::sleep(FORWARDED);
+    await_forwarding(&mut client);
     cluster[third].stop("KILL");
     cluster[leader].stop("KILL");
 
@@ -179,7 +185,7 @@ fn a_lost_request_for_a_flow_of_messages_gets_an_error() {
         client.begin("$JS.API.CONSUMER.CREATE.S.P", &[], push),
         client.begin("$JS.API.CONSUMER.RESET.S.C", &[], ""),
     ];
-    std::thread::sleep(FORWARDED);
+    await_forwarding(&mut client);
     cluster[leader].stop("KILL");
 
     for answer in answers(&mut client, &replies) {

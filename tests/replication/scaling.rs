@@ -50,7 +50,7 @@ pub(super) fn scale(launch: Launch) {
     let last = (first + 1) % 3;
     cluster.hand_over("S", last);
     // The catalog's leader hears of that with a beat, which no request shows.
-    std::thread::sleep(std::time::Duration::from_millis(500));
+    std::thread::sleep(std::time::Duration::from_secs(3));
     let _repeats = Repeats::allow();
     client.update("S", json!({"num_replicas": 1}));
     assert_eq!(cluster.settled("S", 1), [last], "the leader stays");

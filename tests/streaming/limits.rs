@@ -123,7 +123,7 @@ fn a_message_beyond_max_bytes_is_not_lost(launch: Launch) {
 }
 
 fn max_age_removes_old_messages(launch: Launch) {
-    let server = start(launch, "max_age: \"500ms\"");
+    let server = start(launch, "max_age: \"3s\"");
     let mut client = server.client("me");
     client.publish_numbers("a", 1..=3);
     eventually("the channel is empty", || {

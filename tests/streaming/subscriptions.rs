@@ -95,7 +95,7 @@ fn a_time_delta_skips_older_messages(launch: Launch) {
     let old = u64::try_from(client.next(&all).timestamp).expect("after 1970");
     // The start lies just behind the old message, plus the time that the request takes.
     let start = UNIX_EPOCH + Duration::from_nanos(old) + Duration::from_millis(50);
-    assert_eq!(client.next_within(&all, Duration::from_secs(1)), None);
+    assert_eq!(client.next_within(&all, Duration::from_secs(3)), None);
     client.publish_numbers("a", 2..=3);
     let delta = SystemTime::now().duration_since(start).expect("it is past");
     let subscription = client.subscribe(since(delta));

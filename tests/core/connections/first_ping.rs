@@ -19,22 +19,23 @@ fn connect(server: &Server) -> RawClient {
 }
 
 fn it_waits_for_connect_or_the_interval(launch: Launch) {
-    let server = launch.config_line("ping_interval: \"3s\"").start();
-    let server = server.expect("the server starts");
+    let start = |interval: &str| {
+        let line = format!("ping_interval: \"{interval}\"");
+        let server = launch.clone().config_line(&line).start();
+        server.expect("the server starts")
+    };
+    let patient = start("1h");
+    let server = start("3s");
     let began = Instant::now();
     let mut silent = connect(&server);
-    let answer = (0..10).find_map(|_| {
-        let began = Instant::now();
-        let mut slow = connect(&server);
-        thread::sleep(Duration::from_millis(2100));
-        let words = format!("CONNECT {QUIET}\r\nPING\r\n");
-        slow.send(words.as_bytes()).expect("the server reads");
-        let answer = slow.line().expect("an answer arrives");
-        // On a busy machine the interval may have passed meanwhile.
-        (began.elapsed() < INTERVAL).then_some(answer)
-    });
-    let answer = answer.expect("the machine does this in less than a second");
-    assert_eq!(String::from_utf8_lossy(&answer), "PONG\r\n");
+
+    // A client that has sent `CONNECT` would get its first `PING` after two seconds.
+    let mut slow = connect(&patient);
+    thread::sleep(Duration::from_millis(2100));
+    let words = format!("CONNECT {QUIET}\r\nPING\r\n");
+    slow.send(words.as_bytes()).expect("the server reads");
+    slow.expect_line("PONG");
+
     for intervals in 1..=2 {
         silent.expect_line("PING");
         assert!(began.elapsed() >= INTERVAL * intervals, "{intervals}");

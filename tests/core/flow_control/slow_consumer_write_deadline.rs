@@ -12,7 +12,7 @@ on_1_2_and_4_shards!(a_client_that_reads_nothing_is_closed);
 
 fn a_client_that_reads_nothing_is_closed(shards: u32) {
     let server = Launch::trunkline(shards)
-        .flags(["--max_pending", "1GB", "--write_deadline", "1s"])
+        .flags(["--max_pending", "1GB", "--write_deadline", "3s"])
         .start()
         .expect("the server starts");
     let mut publisher = join(server.address());
@@ -38,7 +38,7 @@ fn a_client_that_reads_nothing_is_closed(shards: u32) {
         }
         published += ON_THE_WAY;
     }
-    let line = "Slow Consumer Detected: WriteDeadline of 1s exceeded with ";
+    let line = "Slow Consumer Detected: WriteDeadline of 3s exceeded with ";
     assert!(
         server.logs_within(line, TEST_TIMEOUT),
         "the log: {}",
@@ -54,7 +54,7 @@ fn a_client_that_reads_nothing_is_closed(shards: u32) {
     assert!(stuck.has_ended(), "the stuck one is closed");
 
     // After twice the deadline, the others are still connected.
-    std::thread::sleep(Duration::from_secs(2));
+    std::thread::sleep(Duration::from_secs(6));
     for client in [&mut publisher, &mut healthy, &mut idle] {
         is_served(client).expect("only the stuck one was closed");
     }

@@ -41,7 +41,7 @@ fn a_backup_with_three_replicas_is_restored_on_one_server() {
 
 #[test]
 fn a_restored_interest_stream_waits_for_its_workers() {
-    const THRESHOLD: Duration = Duration::from_secs(1);
+    const THRESHOLD: Duration = Duration::from_secs(3);
     let (mut server, mut client) = start(Launch::trunkline(2), json!({"retention": "interest"}));
     let fields = format!(
         r#""ack_policy":"explicit","inactive_threshold":{}"#,
@@ -54,9 +54,10 @@ fn a_restored_interest_stream_waits_for_its_workers() {
     restore(&mut client, &request, &archive);
 
     // A pull consumer gets up to a second more.
-    std::thread::sleep(THRESHOLD * 3);
+    let beyond_threshold = THRESHOLD + Duration::from_secs(2);
+    std::thread::sleep(beyond_threshold);
     server.restart("KILL");
-    std::thread::sleep(THRESHOLD * 3);
+    std::thread::sleep(beyond_threshold);
     let mut client = server.client();
     let jobs = client.fetch("O", "C", 100, PATIENCE);
     assert_eq!(jobs.len(), 100);

@@ -280,7 +280,8 @@ fn a_link_that_does_not_read_holds_up_nobody() {
 #[test]
 fn a_silent_peer_is_closed() {
     let back = ClosedPort::take();
-    let hasty = "ping_interval: 200ms, ping_max: 2";
+    // The handshakes below must end before the links count as stale.
+    let hasty = "ping_interval: 200ms, ping_max: 15";
     let node = with_all_ports(&format!("{SYSTEM}{hasty}"));
     let brief = "authorization { timeout: 0.2 }";
     let peers = [leaf(&node, "shop", ""), inbound_gateway(&node, &back)];

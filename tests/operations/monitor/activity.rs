@@ -89,11 +89,11 @@ fn idle_time_starts_at_the_last_message() {
             );
         }
         let busy = entry(&page, "busy");
-        assert!(
-            between(&page, &busy["last_activity"]) < least - 1.0,
-            "{page}"
-        );
-        assert_ne!(busy["idle"], entry(&page, "quiet")["idle"], "{page}");
+        let quiet = entry(&page, "quiet");
+        let busy_for = between(&page, &busy["last_activity"]);
+        let quiet_for = between(&page, &quiet["last_activity"]);
+        assert!(busy_for < quiet_for - 1.0, "{page}");
+        assert_ne!(busy["idle"], quiet["idle"], "{page}");
     }
 }
 
@@ -147,7 +147,7 @@ fn a_tls_client_starts_with_its_socket() {
     const THINKING: Duration = Duration::from_millis(200);
     let certificates = Certificates::create();
     for launch in servers() {
-        let server = start(launch.config_line(&certificates.block("")));
+        let server = start(launch.config_line(&certificates.block("timeout: 20")));
         let mut client = server.connect();
         assert!(
             client
@@ -167,8 +167,9 @@ fn a_tls_client_starts_with_its_socket() {
         let entry = entry(&page, "far");
         // Only the first PING, two seconds later, measures the real time.
         let rtt = entry["rtt"].as_str().expect("a time");
-        let millis = rtt.strip_suffix("ms").and_then(|ms| ms.parse().ok());
-        assert!(millis.is_some_and(|ms: f64| ms >= 200.0), "{page}");
+        let number_of = |unit: &str| rtt.strip_suffix(unit)?.parse::<f64>().ok();
+        let millis = number_of("ms").or_else(|| Some(number_of("s")? * 1000.0));
+        assert!(millis.is_some_and(|millis| millis >= 200.0), "{page}");
         let age = between(&page, &entry["start"]);
         assert!(age >= THINKING.as_secs_f64(), "{age} s old: {page}");
     }
