@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_configuration::config::{Gateway, Leafnodes, Options, Tls};
-use trunkline_net::tls_files::{self, ThisMachine, connector};
+use trunkline_net::tls_files::{self, connector};
 use trunkline_protocols::wire::tls::Expiry;
 use trunkline_protocols::wire::tls::{Acceptor, Connector, own_trust};
 
@@ -74,10 +74,11 @@ impl Certificates {
         if let Some(cluster) = &options.cluster
             && let Some(tls) = block_if_selected(cluster.tls.as_ref(), should_load)
         {
-            self.routes = Some(load_endpoints(tls, &cluster.routes, warn)?);
-            own_trust::warning(tls, &ThisMachine)
-                .into_iter()
-                .for_each(warn);
+            let routes = load_endpoints(tls, &cluster.routes, warn)?;
+            if let Some(text) = own_trust::warning(tls, &routes.acceptor, &routes.connector) {
+                warn(text);
+            }
+            self.routes = Some(routes);
         }
         if let Some(gateway) = &options.gateway {
             self.load_gateways(gateway, should_load, warn)?;

@@ -97,7 +97,7 @@ pub(super) struct ConfigParts {
     pub(super) provider: Arc<CryptoProvider>,
     pub(super) versions: &'static [&'static SupportedProtocolVersion],
     pub(super) certificates: Arc<CertResolver>,
-    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    pub(super) verifier: Option<Arc<dyn ClientCertVerifier>>,
     pub(super) clock: Arc<dyn TimeProvider>,
     session_store: SessionStore,
 }

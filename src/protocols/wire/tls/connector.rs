@@ -28,6 +28,7 @@ pub struct Connector {
     pub revocations: Option<Arc<Revocations>>,
     /// Warnings about the revocation lists, for the operator.
     pub crl_warnings: Vec<String>,
+    pub(super) verifier: Arc<ServerVerifier>,
     pub(super) pinned: Option<BTreeSet<[u8; 32]>>,
     pub expiries: Vec<Expiry>,
 }
@@ -66,6 +67,7 @@ impl Connector {
         let mut crl_warnings = Vec::new();
         let revocations = Revocations::read(tls, env, &provider, &mut crl_warnings)?;
         verifier.revocations.clone_from(&revocations);
+        let verifier = Arc::new(verifier);
 
         let client_cert = if tls.certificates.is_empty() {
             None
@@ -76,7 +78,7 @@ impl Connector {
             .with_protocol_versions(versions(tls))
             .map_err(|error| error.to_string())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
+            .with_custom_certificate_verifier(Arc::<ServerVerifier>::clone(&verifier));
         let mut config = match client_cert {
             Some(client_cert) => {
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)))
@@ -93,6 +95,7 @@ impl Connector {
             timeout: tls.timeout,
             revocations,
             crl_warnings,
+            verifier,
             expiries: expiries(tls, env),
             pinned: tls.pinned_certs.clone(),
         })

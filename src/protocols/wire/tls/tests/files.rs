@@ -1,7 +1,7 @@
 //! Tests that startup errors explain what is wrong with the server's certificates and keys.
 
 use super::super::pair::{Purpose, TODAY, TestTlsEnvironment, tls_block};
-use super::super::{Acceptor, own_trust};
+use super::super::{Acceptor, Connector, own_trust};
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::CertificateFiles;
 
@@ -150,9 +150,15 @@ fn an_expired_own_certificate_is_a_warning() {
 #[test]
 fn a_route_certificate_for_only_one_end_is_a_warning() {
     let mut world = TestTlsEnvironment::new();
+    let tls = Tls {
+        verify: true,
+        ..tls_block()
+    };
     for purpose in [Purpose::Server, Purpose::Client] {
         world.issue("server", &["localhost"], purpose);
-        let warning = own_trust::warning(&tls_block(), &world).expect("a warning");
+        let acceptor = world.acceptor(&tls);
+        let connector = Connector::new(&tls, std::iter::empty(), &world).expect("a connector");
+        let warning = own_trust::warning(&tls, &acceptor, &connector).expect("a warning");
         assert!(warning.ends_with("incompatible key usage"), "{warning}");
     }
 }
