@@ -5,6 +5,7 @@
 use super::cluster::Cluster;
 use super::default_store;
 use super::duration::GoDuration;
+use super::file::TRUNCATED_HASH;
 use super::flow::ByName;
 use super::jetstream::{RAFT_ACCOUNT, SyncInterval, map_default_domain};
 use super::language::ConfigEnv;
@@ -64,7 +65,7 @@ impl OptionsBuilder {
         };
         // Those of a file were checked with their positions, so these come from flags.
         if password.is_truncated_hash() || token.is_truncated_hash() {
-            return conflict("the bcrypt hash is cut short, so nobody could log in with it");
+            return conflict(TRUNCATED_HASH);
         }
 
         // In this tuple, `true` means that the value is absent.

@@ -396,7 +396,7 @@ impl<'a> Reader<'a> {
                 }
             }
             value if has_truncated_hash(value) => {
-                format!("{key}: the bcrypt hash is cut short, so nobody could log in with it")
+                format!("{key}: {TRUNCATED_HASH}")
             }
             _ => return false,
         };
@@ -573,6 +573,8 @@ fn unknown_field(key: &str, path: &str, section: &str) -> String {
 const ERRORS_MAX: usize = 20;
 /// Keys whose values must not be empty by accident, or a truncated hash.
 const SECRETS: &[&str] = &["password", "token"];
+pub(super) const TRUNCATED_HASH: &str =
+    "the bcrypt hash is cut short, so nobody could log in with it";
 
 /// Whether a secret, or any in a list, begins like a bcrypt hash but is too short for one.
 fn has_truncated_hash(value: &Value) -> bool {
