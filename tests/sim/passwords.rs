@@ -2,21 +2,25 @@
 
 use super::settings::settings_of;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
-use trunkline::auth::{Check, CheckResult, PasswordCheck};
+use trunkline::auth::{Check, CheckResult, NonceKey, PasswordCheck};
 use trunkline::base::clock::MonoTime;
-use trunkline::base::ids::{ClientNumber, ConnectionId};
+use trunkline::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline::base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
 use trunkline::lanes;
-use trunkline::model::{Auth, Secret};
+use trunkline::model::{Auth, Credentials, Secret, User};
+use trunkline::protocol::info::ServerInfo;
 use trunkline::session::close::CloseReason;
+use trunkline::session::settings::Settings;
 use trunkline::shard::{Effect, Shard};
 
 /// One shard, and one client that has sent its password.
 struct Room {
     shard: Shard,
+    settings: Arc<Settings>,
     id: ConnectionId,
     check: PasswordCheck,
 }
@@ -24,19 +28,21 @@ struct Room {
 impl Room {
     /// `more` is what the client sends behind its `CONNECT`.
     fn new(more: &str) -> Room {
-        let options = Options {
-            auth: Auth::Token(Secret::new(HASH)),
-            auth_timeout: TIME,
-            ..Options::default()
-        };
+        let auth = Auth::Token(Secret::new(HASH));
+        Room::with_login(auth, r#""auth_token":"token""#, more)
+    }
+
+    /// `credentials` are fields of the client's `CONNECT`.
+    fn with_login(auth: Auth, credentials: &str, more: &str) -> Room {
+        let settings = Arc::new(settings_of(&options(auth)));
         let lanes = lanes::build(1, 8).into_iter().next().expect("one");
-        let mut shard = Shard::new(settings_of(&options), lanes, Secrets::from_seed(1));
+        let mut shard = Shard::new(Arc::clone(&settings), lanes, Secrets::from_seed(1));
         shard.set_now(MonoTime::ZERO);
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.connect(ClientNumber(1), address);
         // The authentication timeout has begun with the connection.
         shard.set_now(MonoTime::ZERO.after(Duration::from_secs(1)));
-        let json = format!("CONNECT {{\"verbose\":false,\"auth_token\":\"token\"}}\r\n{more}");
+        let json = format!("CONNECT {{\"verbose\":false,{credentials}}}\r\n{more}");
         shard.receive(id, json.as_bytes());
         let effects = effects(&mut shard);
         let [
@@ -48,7 +54,46 @@ impl Room {
         };
         assert!(*paused == id && *of == id);
         let check = check.clone();
-        Room { shard, id, check }
+        Room {
+            shard,
+            settings,
+            id,
+            check,
+        }
+    }
+
+    fn reload(&mut self, auth: Auth) {
+        let options = options(auth);
+        let info = ServerInfo::new(&options, "SIM");
+        let settings = self
+            .settings
+            .reloaded(&options, info, NonceKey::new([0; 32]));
+        self.settings = Arc::new(settings.expect("valid accounts"));
+
+        self.shard.reload(Arc::clone(&self.settings));
+        while self.shard.is_reloading() {
+            self.shard.run_jobs();
+        }
+    }
+
+    /// Completes the check in flight, and all that follow from it.
+    fn finish_checks(&mut self) {
+        let mut pending = Some(self.check.clone());
+        while let Some(check) = pending {
+            let result = CheckResult::Password(check.run());
+            self.shard.handle_check_result(self.id, result);
+            pending = self.take_check();
+        }
+    }
+
+    /// The check that the shard has requested since the last call, if any.
+    fn take_check(&mut self) -> Option<PasswordCheck> {
+        effects(&mut self.shard)
+            .into_iter()
+            .find_map(|effect| match effect {
+                Effect::Check(_, Check::Password(check)) => Some(check),
+                _ => None,
+            })
     }
 
     fn say(&mut self, words: &str) {
@@ -72,6 +117,34 @@ impl Room {
         }
         String::from_utf8(heard).expect("text")
     }
+}
+
+fn options(auth: Auth) -> Options {
+    Options {
+        auth,
+        auth_timeout: TIME,
+        ..Options::default()
+    }
+}
+
+fn single_user(password: Secret) -> Auth {
+    let user = "ann".to_owned();
+    Auth::UserPassword { user, password }
+}
+
+fn listed_user(name: &str, password: Secret, account: AccountId) -> Auth {
+    let name = name.to_owned();
+    Auth::Users(vec![User {
+        credentials: Credentials::Password { name, password },
+        account,
+        permissions: None,
+        connection_types: None,
+        proxy_required: false,
+    }])
+}
+
+fn hash_of(password: &str) -> Secret {
+    Secret::new(bcrypt::hash(password, 4).expect("a hash"))
 }
 
 fn effects(shard: &mut Shard) -> Vec<Effect> {
@@ -191,4 +264,62 @@ fn a_client_cannot_fill_the_memory_meanwhile() {
     }
     room.say("x");
     assert!(!room.is_open() && !room.check.has_waiter());
+}
+
+#[test]
+fn a_login_during_a_reload_is_judged_by_the_new_configuration() {
+    let old = hash_of("old");
+    let new = hash_of("new");
+    let both = new.clone().with_alternative(old.clone());
+    let ann = |password: &Secret| listed_user("ann", password.clone(), AccountId::GLOBAL);
+    let bob = listed_user("bob", new.clone(), AccountId::GLOBAL);
+    let moved = listed_user("ann", new.clone(), AccountId::SYSTEM);
+
+    for (before, after, is_admitted) in [
+        (ann(&old), ann(&both), true),
+        (ann(&old), ann(&new), true),
+        (ann(&new), moved.clone(), true),
+        (bob.clone(), moved, true),
+        (single_user(old.clone()), single_user(both.clone()), true),
+        (ann(&old), ann(&old), false),
+        (ann(&both), ann(&old), false),
+        (ann(&new), bob, false),
+        (single_user(both.clone()), single_user(old.clone()), false),
+    ] {
+        let case = format!("{before:?} to {after:?}");
+        let mut room = Room::with_login(before, r#""user":"ann","pass":"new""#, PUBLISH);
+        room.reload(after);
+        room.finish_checks();
+        assert_eq!(room.is_open(), is_admitted, "{case}");
+        assert_eq!(room.published(), u64::from(is_admitted), "{case}");
+    }
+}
+
+#[test]
+fn a_rotation_closes_only_the_clients_that_keep_the_old_password() {
+    let old = hash_of("old");
+    let new = hash_of("new");
+    let both = new.clone().with_alternative(old.clone());
+    let listed = |password| listed_user("ann", password, AccountId::GLOBAL);
+
+    for auth in [single_user, listed] {
+        let mut stale = Room::with_login(auth(old.clone()), r#""user":"ann","pass":"old""#, "");
+        stale.finish_checks();
+
+        // The second password does not even pause the client.
+        stale.reload(auth(both.clone()));
+        stale.say(PUBLISH);
+        assert!(stale.take_check().is_none());
+        assert_eq!(stale.published(), 1);
+
+        let mut current = Room::with_login(auth(both.clone()), r#""user":"ann","pass":"new""#, "");
+        current.finish_checks();
+
+        for room in [&mut stale, &mut current] {
+            room.reload(auth(new.clone()));
+            room.check = room.take_check().expect("the password is checked again");
+            room.finish_checks();
+        }
+        assert!(current.is_open() && !stale.is_open());
+    }
 }

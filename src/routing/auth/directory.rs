@@ -595,18 +595,33 @@ impl LoginRules {
         }
     }
 
-    /// Whether both admit exactly the same clients. Always `false` for modes with individual users.
-    pub(super) fn admits_same_clients(&self, other: &LoginRules) -> bool {
-        match (self, other) {
-            (LoginRules::AllClients, LoginRules::AllClients) => true,
-            (LoginRules::SharedToken(token), LoginRules::SharedToken(other)) => token == other,
+    /// Whether both have a single user, and one of its passwords in `old` is still valid.
+    pub(super) fn keeps_a_password_of(&self, old: &LoginRules) -> bool {
+        match (self, old) {
             (
                 LoginRules::Single { user, password },
                 LoginRules::Single {
-                    user: other_user,
-                    password: other_password,
+                    user: old_user,
+                    password: old_password,
                 },
-            ) => user == other_user && password == other_password,
+            ) => user == old_user && password.overlaps(old_password),
+            _ => false,
+        }
+    }
+
+    /// Whether all credentials that `old` accepted are still valid. Always `false` for modes with
+    /// individual users.
+    pub(super) fn accepts_credentials_of(&self, old: &LoginRules) -> bool {
+        match (self, old) {
+            (LoginRules::AllClients, LoginRules::AllClients) => true,
+            (LoginRules::SharedToken(token), LoginRules::SharedToken(old)) => token.includes(old),
+            (
+                LoginRules::Single { user, password },
+                LoginRules::Single {
+                    user: old_user,
+                    password: old_password,
+                },
+            ) => user == old_user && password.includes(old_password),
             _ => false,
         }
     }

@@ -7,7 +7,7 @@ use trunkline_base::peer_address::OriginKey;
 use trunkline_configuration::model::Secret;
 
 /// A configured password or token. During a rotation, two passwords are accepted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Password {
     plain: Vec<Secret>,
     hashes: Vec<Secret>,
@@ -81,6 +81,15 @@ impl Password {
             others.iter().all(is_listed)
         };
         has_all(&self.plain, &other.plain) && has_all(&self.hashes, &other.hashes)
+    }
+
+    /// Whether both list a common password or hash, as they do in each step of a rotation.
+    pub(super) fn overlaps(&self, other: &Password) -> bool {
+        let mut secrets = self.plain.iter().chain(&self.hashes);
+        secrets.any(|secret| {
+            let mut others = other.plain.iter().chain(&other.hashes);
+            others.any(|listed| is_same_secret(listed, secret))
+        })
     }
 
     /// The bcrypt cost whose work is enough to check all hashes. `None` for plain passwords and

@@ -62,8 +62,8 @@ impl Directory {
             return None;
         }
         let (Some(users), Some(old_users)) = (self.rules.users(), previous.rules.users()) else {
-            let is_same = self.rules.admits_same_clients(&previous.rules);
-            return is_same.then(BTreeSet::new);
+            let keeps_all = self.rules.accepts_credentials_of(&previous.rules);
+            return keeps_all.then(BTreeSet::new);
         };
 
         let mut changed = BTreeSet::new();
@@ -103,10 +103,16 @@ impl Directory {
             }
         }
 
-        if self.rules.admits_same_clients(&previous.rules)
+        if self.rules.accepts_credentials_of(&previous.rules)
             && self.proxy_required == previous.proxy_required
         {
             return ReloadVerdict::Unchanged;
+        }
+
+        // A single user with other credentials counts as removed, as in nats-server. At the end of
+        // a rotation, however, the clients that use the remaining password stay.
+        if self.rules.keeps_a_password_of(&previous.rules) {
+            return ReloadVerdict::Reauthenticate;
         }
 
         // Find the client's user in the new configuration.

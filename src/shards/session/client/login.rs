@@ -371,7 +371,19 @@ impl Client {
         self.intake.end_check();
 
         let purpose = check.purpose;
+        let directory = context.settings.directory(self.user.endpoint.kind);
         match (check.awaited, result) {
+            // A reload may have added this user, password or issuer. All failed logins are checked
+            // again, so that the timing reveals no user name. The login's deadline limits the
+            // repeats. A revalidation has no deadline, so its failure is final.
+            (
+                Awaited::Password(_, old_directory),
+                CheckResult::Password(false) | CheckResult::Token(Err(_)),
+            ) if purpose != CheckPurpose::Revalidation
+                && !Arc::ptr_eq(directory, &old_directory) =>
+            {
+                self.authenticate_client(purpose, context)
+            }
             (Awaited::Password(identity, old_directory), CheckResult::Password(is_correct)) => {
                 self.handle_password_result(&identity, &old_directory, is_correct, purpose, context)
             }
@@ -422,16 +434,16 @@ impl Client {
         };
 
         let identity = match verdict {
-            ReloadVerdict::Reauthenticate => return self.authenticate_client(purpose, context),
             ReloadVerdict::UserRemoved if purpose == CheckPurpose::Revalidation => {
                 return Err(CloseReason::Reconfigured);
             }
+            // A user that has moved to another account counts as removed, but can still log in.
+            ReloadVerdict::Reauthenticate | ReloadVerdict::UserRemoved => {
+                return self.authenticate_client(purpose, context);
+            }
             ReloadVerdict::Unchanged if is_correct => identity.clone(),
             ReloadVerdict::Changed(identity) if is_correct => identity,
-            ReloadVerdict::Unchanged
-            | ReloadVerdict::Changed(_)
-            | ReloadVerdict::UserRemoved
-            | ReloadVerdict::Evicted(_) => {
+            ReloadVerdict::Unchanged | ReloadVerdict::Changed(_) | ReloadVerdict::Evicted(_) => {
                 let rejection = Rejection::Credentials("");
                 return Err(self.user.reject_credentials(rejection, context));
             }
