@@ -16,9 +16,6 @@ use trunkline_configuration::config::Tls;
 /// A warning if a server with the same `tls` block would reject this one's certificate. `acceptor`
 /// and `connector` must have been built from that block.
 pub fn warning(tls: &Tls, acceptor: &Acceptor, connector: &Connector) -> Option<String> {
-    if tls.insecure {
-        return None;
-    }
     let ca_file = tls.ca_file.as_ref()?.display();
     let cert_file = tls.certificates.first()?.certificate.display();
 
