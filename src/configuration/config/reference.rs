@@ -188,6 +188,7 @@ fn nested(section: &str, key: &str) -> String {
 fn value(row: &Row) -> String {
     match &row.kind {
         OptionKind::Text(_) => "text".to_owned(),
+        OptionKind::Password(_) => "text, or a list of two during a rotation".to_owned(),
         OptionKind::Switch(_) => "true or false".to_owned(),
         OptionKind::Integer(range, ..) => format!("number, {}", format_range(range)),
         OptionKind::Size(range, ..) => format!("size, {}", format_range(range)),

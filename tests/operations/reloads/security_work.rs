@@ -64,6 +64,21 @@ fn a_user_keeps_its_durable_across_a_rotation() {
 }
 
 #[test]
+fn a_single_user_rotates_its_password() {
+    let config = |password: &str| format!("authorization {{ user: app, password: {password} }}");
+    let server = start(&config("old"));
+    let mut old = join_as(server.address(), "app", "old");
+
+    assert_eq!(server.reload(&config("[new, old]")), Ok(true));
+    let mut new = join_as(server.address(), "app", "new");
+    old.sync().expect("the old password is still valid");
+
+    assert_eq!(server.reload(&config("new")), Ok(true));
+    old.expect_line("-ERR 'Authorization Violation'");
+    new.sync().expect("the client stays");
+}
+
+#[test]
 fn routes_accept_each_other_at_every_step_of_a_rotation() {
     let config = |passwords: &str, routes: &str| {
         format!(

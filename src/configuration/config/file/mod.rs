@@ -58,7 +58,7 @@ use super::language::{
 use super::quote_value;
 use super::source::ConfigFile;
 use super::table::{
-    OptionKind, Options, OptionsBuilder, Row, Shape, ValueType, find_key, is_section, rows,
+    OptionKind, Options, OptionsBuilder, Row, Shape, TEXTS, ValueType, find_key, is_section, rows,
 };
 use super::{subjects, system_names};
 use crate::model::{self, Account};
@@ -334,6 +334,14 @@ impl<'a> Reader<'a> {
                     continue;
                 }
                 self.reject_unusable_secret(row, key, entry);
+                if let OptionKind::Password(set) = row.kind {
+                    if let Some(field) = self.check_type(row, &TEXTS, key, entry) {
+                        let password = users::read_password(self, &field);
+                        set(&mut self.builder, password);
+                        self.seen.push((row, entry.position));
+                    }
+                    continue;
+                }
                 match self.read_value(row, key, entry) {
                     Ok(()) => self.seen.push((row, entry.position)),
                     Err(reason) => self.error(entry.position, reason),

@@ -109,7 +109,7 @@ impl Reader<'_> {
                 return Err(wrong_type(key, expected_type, value));
             }
             (OptionKind::Request(_), _) => unreachable!("{key}: requests have no keys (tested)"),
-            (OptionKind::Block(..) | OptionKind::Part(_), _) => {
+            (OptionKind::Password(_) | OptionKind::Block(..) | OptionKind::Part(_), _) => {
                 unreachable!("{key}: it has a reader")
             }
         };

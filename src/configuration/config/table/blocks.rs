@@ -67,7 +67,7 @@ const DURATION_OR_ALWAYS: Shape = Shape {
     types: &[ValueType::Text, ValueType::Integer],
     description: "always, or a duration such as \"2m\"",
 };
-pub(super) const TEXTS: Shape = Shape {
+pub(in crate::config) const TEXTS: Shape = Shape {
     types: &[ValueType::Text, ValueType::List],
     description: "a text or a list of texts",
 };

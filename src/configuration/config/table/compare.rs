@@ -15,7 +15,7 @@ use crate::config::jetstream::{Jetstream, SyncInterval, friendly_bytes};
 use crate::config::mqtt::Mqtt;
 use crate::config::streaming::Streaming;
 use crate::config::tls::{HandshakeFirst, Tls};
-use crate::model::{Auth, Credentials, User, is_default_user};
+use crate::model::{Auth, Credentials, Secret, User, is_default_user};
 use std::fmt::Display;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
@@ -311,10 +311,10 @@ pub(super) fn accounts(old: &Options, new: &Options) -> ReloadLines {
 }
 
 /// The user of [`Auth::UserPassword`], and the password.
-fn single_user(options: &Options) -> (&str, &str) {
+fn single_user(options: &Options) -> (&str, Secret) {
     match &options.auth {
-        Auth::UserPassword { user, password } => (user, password.expose()),
-        _ => ("", ""),
+        Auth::UserPassword { user, password } => (user, password.clone()),
+        _ => ("", Secret::default()),
     }
 }
 

@@ -19,12 +19,12 @@ mod search;
 mod streaming;
 mod value;
 
-use self::blocks::{
-    ADDRESS_OR_MAP, LIST, LIST_OR_MAP, MAP, SWITCH_TEXT_OR_MAP, TEXT, TEXT_OR_MAP, TEXTS,
-};
+use self::blocks::{ADDRESS_OR_MAP, LIST, LIST_OR_MAP, MAP, SWITCH_TEXT_OR_MAP, TEXT, TEXT_OR_MAP};
 use self::declare::{options, row};
 use self::row::Reload::{Applied, Custom, Delegated, Rejected};
-use self::row::{MILLISECOND, address, block, integer, request, size, span, switch, text};
+use self::row::{
+    MILLISECOND, address, block, integer, password, request, size, span, switch, text,
+};
 use self::value::{Shown, Store};
 use super::cluster::{Cluster, RouteUrl};
 use super::console::{self, Console};
@@ -53,6 +53,7 @@ use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 
+pub(super) use blocks::TEXTS;
 pub use builder::OptionsBuilder;
 pub use row::{
     BareNumber, Group, IgnoredType, OptionKind, Reload, ReloadEffect, Request, Row, Shape,
@@ -352,7 +353,7 @@ draft.options.trace_headers = on;
             flags: &["user"], operand: "<user>", keys: &["authorization.user", "authorization.username"],
             reload: Custom("Username", ReloadEffect::Applied, compare::user),
         }
-        _ = text(|draft, text| { draft.password = Secret::new(text); Ok(()) }) {
+        _ = password(|draft, password| draft.password = password) {
             help: "Password required for connections",
             flags: &["pass"], operand: "<password>", keys: &["authorization.password", "authorization.pass"],
             reload: Custom("Password", ReloadEffect::Applied, compare::password),

@@ -11,6 +11,7 @@ use super::Options;
 use super::builder::OptionsBuilder;
 use crate::config::duration::{GoDuration, parse_duration};
 use crate::config::size::parse_size;
+use crate::model::Secret;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub struct Row {
 pub enum OptionKind {
     /// Any string. An empty one usually means unset.
     Text(fn(&mut OptionsBuilder, &str) -> StoreResult),
+    /// A password. A file may list two, for a rotation.
+    Password(fn(&mut OptionsBuilder, Secret)),
     /// A boolean in Go's syntax. A flag without a value means true.
     Switch(fn(&mut OptionsBuilder, bool) -> StoreResult),
     /// An integer.
@@ -212,6 +215,10 @@ impl Row {
         let invalid = |reason: String| Err(ValueError::Invalid(reason));
         match &self.kind {
             OptionKind::Text(set) => Ok(set(builder, text)?),
+            OptionKind::Password(set) => {
+                set(builder, Secret::new(text));
+                Ok(())
+            }
             OptionKind::Switch(set) => {
                 let enabled = parse_go_bool(text).ok_or(ValueError::NotABoolean)?;
                 Ok(set(builder, enabled)?)
@@ -434,6 +441,10 @@ pub(super) const fn text(set: fn(&mut OptionsBuilder, &str) -> StoreResult) -> R
     blank_row(OptionKind::Text(set))
 }
 
+pub(super) const fn password(set: fn(&mut OptionsBuilder, Secret)) -> Row {
+    blank_row(OptionKind::Password(set))
+}
+
 pub(super) const fn switch(set: fn(&mut OptionsBuilder, bool) -> StoreResult) -> Row {
     blank_row(OptionKind::Switch(set))
 }
@@ -480,6 +491,7 @@ impl std::fmt::Debug for OptionKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             OptionKind::Text(_) => "Text",
+            OptionKind::Password(_) => "Password",
             OptionKind::Switch(_) => "Switch",
             OptionKind::Integer(..) => "Integer",
             OptionKind::Size(..) => "Size",
