@@ -232,6 +232,11 @@ pub enum Report {
     Ready(ShardId, ThreadId),
     /// The shard has switched to a new configuration.
     Reloaded(ShardId),
+    /// The shard is checking the credentials of connected clients again. This precedes the
+    /// [`Report::Reloaded`] of the reload that caused it.
+    Revalidating(ShardId),
+    /// The last of those checks has ended.
+    Revalidated(ShardId),
     /// The listeners are closed, and the last connection has been handed to its shard.
     StoppedAccepting(ShardId),
     /// The response to [`Directive::Ping`].

@@ -99,9 +99,7 @@ impl PasswordWorkers {
                 .name(format!("passwords-{index}"))
                 .spawn(move || {
                     scheduler::lower_priority(NICENESS);
-                    run_worker(&queue, |job, is_correct| {
-                        report(&doorbells, &job, is_correct)
-                    });
+                    run_worker(&queue, |job, result| report(&doorbells, &job, result));
                 })?;
         }
         Ok(workers)
@@ -220,27 +218,26 @@ impl PendingChecks {
     }
 }
 
-/// Runs checks until the queue is closed. `on_done` receives whether the password is correct, or
-/// `None` if the check was rejected.
-fn run_worker(queue: &Queue, mut on_done: impl FnMut(Job, Option<bool>)) {
+/// Runs checks until the queue is closed. `on_done` receives the result, or `None` if the check was
+/// rejected.
+fn run_worker(queue: &Queue, mut on_done: impl FnMut(Job, Option<CheckResult>)) {
     while let Some(task) = queue.next(PendingChecks::pop) {
         match task {
             Task::Reject(job) => on_done(job, None),
             Task::Compare(job) => {
-                let is_correct = Some(job.check.run());
+                let verified = job.check.run();
                 let identical = queue.lock().work.take_identical(&job.check);
-                on_done(job, is_correct);
-                for job in identical {
-                    on_done(job, is_correct);
+                for job in std::iter::once(job).chain(identical) {
+                    on_done(job, Some(CheckResult::Password(verified.clone())));
                 }
             }
         }
     }
 }
 
-fn report(doorbells: &Doorbells, job: &Job, is_correct: Option<bool>) {
-    let directive = match is_correct {
-        Some(is_correct) => Directive::CheckDone(job.connection, CheckResult::Password(is_correct)),
+fn report(doorbells: &Doorbells, job: &Job, result: Option<CheckResult>) {
+    let directive = match result {
+        Some(result) => Directive::CheckDone(job.connection, result),
         None => Directive::CheckDropped(job.connection),
     };
     doorbells.send_blocking(job.shard, directive);
@@ -322,7 +319,9 @@ mod tests {
             let queue = Arc::clone(&self.queue.0);
             drop(self.queue);
             let mut answers = Vec::new();
-            run_worker(&queue, |job, is_correct| {
+            run_worker(&queue, |job, result| {
+                let is_correct =
+                    result.map(|result| matches!(result, CheckResult::Password(Some(_))));
                 answers.push((job.connection.slot.0, is_correct));
             });
             assert_eq!(queue.lock().work.count, 0);
@@ -415,7 +414,7 @@ mod tests {
             mailboxes[1].take(),
             Some(Directive::CheckDone(
                 ConnectionId { slot: Slot(7), .. },
-                CheckResult::Password(true)
+                CheckResult::Password(Some(_))
             ))
         ));
     }

@@ -4,7 +4,7 @@ use super::settings::settings_of;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline::auth::{Check, CheckResult, NonceKey, PasswordCheck};
+use trunkline::auth::{Check, CheckResult, NonceKey, PasswordCheck, VerifiedPassword};
 use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline::base::limits::UNAUTHENTICATED_BYTES_MAX;
@@ -143,6 +143,10 @@ fn listed_user(name: &str, password: Secret, account: AccountId) -> Auth {
     }])
 }
 
+fn outcome(is_correct: bool) -> CheckResult {
+    CheckResult::Password(is_correct.then(VerifiedPassword::default))
+}
+
 fn hash_of(password: &str) -> Secret {
     Secret::new(bcrypt::hash(password, 4).expect("a hash"))
 }
@@ -158,6 +162,7 @@ const HASH: &str = "$2a$04$ABCDEFGHIJKLMNOPQRSTUuP3mQpqkDUOKyOo18uiXDuj5lsylhKoO
 /// The authentication timeout.
 const TIME: Duration = Duration::from_secs(10);
 const PUBLISH: &str = "PUB a 1\r\nx\r\n";
+const MESSAGE: &str = "MSG a 1 1\r\nx\r\n";
 
 #[test]
 fn operations_that_come_meanwhile_are_handled_afterwards() {
@@ -167,9 +172,8 @@ fn operations_that_come_meanwhile_are_handled_afterwards() {
         room.say(second);
         room.say(PUBLISH);
         assert_eq!(room.published(), 0);
-        assert!(room.check.has_waiter() && room.check.run());
-        room.shard
-            .handle_check_result(room.id, CheckResult::Password(true));
+        assert!(room.check.has_waiter() && room.check.run().is_some());
+        room.shard.handle_check_result(room.id, outcome(true));
         assert_eq!(room.published(), 2);
         let effects = effects(&mut room.shard);
         assert!(
@@ -184,14 +188,12 @@ fn operations_that_come_meanwhile_are_handled_afterwards() {
 #[test]
 fn operations_behind_a_wrong_password_are_not_handled() {
     let mut room = Room::new(PUBLISH);
-    room.shard
-        .handle_check_result(room.id, CheckResult::Password(false));
+    room.shard.handle_check_result(room.id, outcome(false));
     assert_eq!((room.published(), room.is_open()), (0, false));
     assert!(room.heard().ends_with("-ERR 'Authorization Violation'\r\n"));
     assert!(!room.check.has_waiter());
     // A second answer does nothing.
-    room.shard
-        .handle_check_result(room.id, CheckResult::Password(true));
+    room.shard.handle_check_result(room.id, outcome(true));
     assert_eq!(room.published(), 0);
 }
 
@@ -202,8 +204,7 @@ fn the_authentication_timeout_goes_on() {
     room.shard.run_timers();
     assert!(!room.is_open() && !room.check.has_waiter());
     assert!(room.heard().ends_with("-ERR 'Authentication Timeout'\r\n"));
-    room.shard
-        .handle_check_result(room.id, CheckResult::Password(true));
+    room.shard.handle_check_result(room.id, outcome(true));
     assert_eq!(room.published(), 0);
 }
 
@@ -221,8 +222,7 @@ fn operations_count_that_came_before_the_client_hung_up() {
         let mut room = Room::new(PUBLISH);
         room.shard.hang_up(room.id, CloseReason::ClientClosed);
         assert!(room.is_open() && room.check.has_waiter());
-        room.shard
-            .handle_check_result(room.id, CheckResult::Password(is_right));
+        room.shard.handle_check_result(room.id, outcome(is_right));
         assert!(!room.is_open());
         assert_eq!(room.published(), u64::from(is_right));
     }
@@ -236,8 +236,7 @@ fn a_second_password_is_compared_too() {
     let again = "CONNECT {\"verbose\":false,\"auth_token\":\"other\"}\r\n";
     let mut room = Room::new(&format!("SUB a 1\r\n{again}{PUBLISH}"));
     room.shard.hang_up(room.id, CloseReason::ClientClosed);
-    room.shard
-        .handle_check_result(room.id, CheckResult::Password(true));
+    room.shard.handle_check_result(room.id, outcome(true));
     let effects = effects(&mut room.shard);
     let [
         Effect::PauseReading(_),
@@ -295,31 +294,57 @@ fn a_login_during_a_reload_is_judged_by_the_new_configuration() {
     }
 }
 
+/// A client of `ann` that has logged in with `password`, and subscribed to `a`.
+fn subscriber(auth: Auth, password: &str) -> Room {
+    let credentials = format!(r#""user":"ann","pass":"{password}""#);
+    let mut room = Room::with_login(auth, &credentials, "SUB a 1\r\n");
+    room.finish_checks();
+    room.heard();
+    room
+}
+
 #[test]
-fn a_rotation_closes_only_the_clients_that_keep_the_old_password() {
+fn a_reload_that_keeps_its_hash_does_not_pause_a_client() {
     let old = hash_of("old");
     let new = hash_of("new");
     let both = new.clone().with_alternative(old.clone());
     let listed = |password| listed_user("ann", password, AccountId::GLOBAL);
 
-    for auth in [single_user, listed] {
-        let mut stale = Room::with_login(auth(old.clone()), r#""user":"ann","pass":"old""#, "");
-        stale.finish_checks();
-
-        // The second password does not even pause the client.
-        stale.reload(auth(both.clone()));
-        stale.say(PUBLISH);
-        assert!(stale.take_check().is_none());
-        assert_eq!(stale.published(), 1);
-
-        let mut current = Room::with_login(auth(both.clone()), r#""user":"ann","pass":"new""#, "");
-        current.finish_checks();
-
-        for room in [&mut stale, &mut current] {
-            room.reload(auth(new.clone()));
-            room.check = room.take_check().expect("the password is checked again");
-            room.finish_checks();
-        }
-        assert!(current.is_open() && !stale.is_open());
+    for (before, after, password) in [
+        (listed(old.clone()), listed(both.clone()), "old"),
+        (listed(both.clone()), listed(new.clone()), "new"),
+        (single_user(old.clone()), single_user(both.clone()), "old"),
+        (single_user(both.clone()), single_user(new.clone()), "new"),
+        (listed(both.clone()), single_user(new.clone()), "new"),
+    ] {
+        let mut room = subscriber(before, password);
+        room.reload(after);
+        assert!(room.take_check().is_none());
+        room.say(PUBLISH);
+        assert_eq!(room.heard(), MESSAGE);
     }
+}
+
+#[test]
+fn a_client_whose_hash_is_removed_is_checked_again() {
+    let listed = |password| listed_user("ann", password, AccountId::GLOBAL);
+    let rechecked = |password: &str| {
+        let mut room = subscriber(listed(hash_of("old")), "old");
+        room.reload(listed(hash_of(password)));
+        room.check = room.take_check().expect("the password is checked again");
+        assert!(room.shard.is_revalidating());
+        room
+    };
+
+    for (password, stays) in [("new", false), ("old", true)] {
+        let mut room = rechecked(password);
+        room.finish_checks();
+        assert_eq!(room.is_open(), stays);
+        assert!(!room.shard.is_revalidating());
+    }
+
+    // The check of a client that has left is skipped, so the reload must not wait for it.
+    let mut room = rechecked("old");
+    room.shard.hang_up(room.id, CloseReason::ReadError);
+    assert!(!room.shard.is_revalidating());
 }

@@ -5,7 +5,7 @@ use super::callout::Delegation;
 use super::grant_lookup::{GrantLookup, GrantLookupResult};
 use super::login_failure::LoginFailure;
 use super::oidc::TokenCheck;
-use super::password::{CheckWaiter, PasswordCheck};
+use super::password::{CheckWaiter, PasswordCheck, VerifiedPassword};
 use super::rejection::Rejection;
 use std::fmt;
 use std::sync::Weak;
@@ -38,8 +38,8 @@ impl Check {
 /// The result of a [`Check`]. Error strings are for the log.
 #[derive(Debug)]
 pub enum CheckResult {
-    /// Whether the password is correct.
-    Password(bool),
+    /// `None` if the password is wrong.
+    Password(Option<VerifiedPassword>),
     Account(Result<(), String>),
     Callout(Result<Box<Grant>, Rejection>),
     /// Whether an OpenID Connect token is valid.

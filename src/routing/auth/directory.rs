@@ -595,33 +595,30 @@ impl LoginRules {
         }
     }
 
-    /// Whether both have a single user, and one of its passwords in `old` is still valid.
-    pub(super) fn keeps_a_password_of(&self, old: &LoginRules) -> bool {
-        match (self, old) {
-            (
-                LoginRules::Single { user, password },
-                LoginRules::Single {
-                    user: old_user,
-                    password: old_password,
-                },
-            ) => user == old_user && password.overlaps(old_password),
-            _ => false,
-        }
+    /// Whether these rules have the single user `name`, whose clients under `old` may stay if their
+    /// password is valid. A single user whose password is replaced in one step counts as removed,
+    /// as in nats-server.
+    pub(super) fn keeps_single_user(&self, name: &str, old: &LoginRules) -> bool {
+        let LoginRules::Single { user, password } = self else {
+            return false;
+        };
+        let is_replaced =
+            matches!(old, LoginRules::Single { password: old, .. } if !password.overlaps(old));
+        **user == *name && !is_replaced
     }
 
-    /// Whether all credentials that `old` accepted are still valid. Always `false` for modes with
-    /// individual users.
-    pub(super) fn accepts_credentials_of(&self, old: &LoginRules) -> bool {
-        match (self, old) {
+    /// Whether both admit exactly the same clients. Always `false` for modes with individual users.
+    pub(super) fn admits_same_clients(&self, other: &LoginRules) -> bool {
+        match (self, other) {
             (LoginRules::AllClients, LoginRules::AllClients) => true,
-            (LoginRules::SharedToken(token), LoginRules::SharedToken(old)) => token.includes(old),
+            (LoginRules::SharedToken(token), LoginRules::SharedToken(other)) => token == other,
             (
                 LoginRules::Single { user, password },
                 LoginRules::Single {
-                    user: old_user,
-                    password: old_password,
+                    user: other_user,
+                    password: other_password,
                 },
-            ) => user == old_user && password.includes(old_password),
+            ) => user == other_user && password == other_password,
             _ => false,
         }
     }

@@ -75,7 +75,7 @@ pub use identity::{Identity, PermissionSource, TokenUser, UserName};
 pub use login_failure::{LoginFailure, account_errors};
 pub use nonce::{Nonce, NonceKey};
 pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
-pub use password::{CheckWaiter, PasswordCheck};
+pub use password::{CheckWaiter, PasswordCheck, VerifiedPassword};
 pub use permissions::Permissions;
 pub use rejection::Rejection;
 pub use reload_verdict::{Eviction, ReloadVerdict};

@@ -7,7 +7,7 @@ use trunkline_base::peer_address::OriginKey;
 use trunkline_configuration::model::Secret;
 
 /// A configured password or token. During a rotation, two passwords are accepted.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Password {
     plain: Vec<Secret>,
     hashes: Vec<Secret>,
@@ -37,6 +37,14 @@ pub struct PasswordCheck {
     cost_max: u32,
     origin: Option<OriginKey>,
     waiter: Weak<CheckWaiter>,
+}
+
+/// A password, and the hash that it has matched. A session keeps this, so that a reload which still
+/// lists the hash needs no second comparison. The default value settles no check.
+#[derive(Clone, Debug, Default)]
+pub struct VerifiedPassword {
+    hash: Secret,
+    password: Secret,
 }
 
 /// Held by the session that waits for a [`PasswordCheck`]. Once it is dropped, the check can be
@@ -72,15 +80,6 @@ impl Password {
         } else {
             Comparison::Deferred(PasswordCheck::new(&self.hashes, candidate))
         }
-    }
-
-    /// Whether every password that matches `other` is bound to match this one.
-    pub(super) fn includes(&self, other: &Password) -> bool {
-        let has_all = |own: &[Secret], others: &[Secret]| {
-            let is_listed = |secret| own.iter().any(|listed| is_same_secret(listed, secret));
-            others.iter().all(is_listed)
-        };
-        has_all(&self.plain, &other.plain) && has_all(&self.hashes, &other.hashes)
     }
 
     /// Whether both list a common password or hash, as they do in each step of a rotation.
@@ -157,19 +156,29 @@ impl PasswordCheck {
             && is_same_secret(&self.candidate, &other.candidate)
     }
 
-    /// Runs the comparison. A malformed hash matches no password.
-    pub fn run(&self) -> bool {
+    /// Whether `verified` shows that this check would succeed.
+    pub fn is_settled_by(&self, verified: &VerifiedPassword) -> bool {
+        self.hashes.contains(&verified.hash) && is_same_secret(&self.candidate, &verified.password)
+    }
+
+    /// Runs the comparison. Returns `None` if the password is wrong. A malformed hash matches no
+    /// password.
+    pub fn run(&self) -> Option<VerifiedPassword> {
         let candidate = self.candidate.expose_bytes();
-        let is_match = |hash: &Secret| bcrypt::verify(candidate, hash.expose()).unwrap_or(false);
-        if self.hashes.iter().any(is_match) {
-            return true;
+        for hash in &self.hashes {
+            if bcrypt::verify(candidate, hash.expose()).unwrap_or(false) {
+                return Some(VerifiedPassword {
+                    hash: hash.clone(),
+                    password: self.candidate.clone(),
+                });
+            }
         }
 
         for cost in self.padding_costs() {
             // The result is discarded. Only the time that the hash takes matters.
             let _ = black_box(bcrypt::hash_with_salt(candidate, cost, [0; 16]));
         }
-        false
+        None
     }
 
     /// The costs of the padding hashes for a failing check. Together with the real hashes, they add

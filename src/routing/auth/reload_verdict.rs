@@ -2,9 +2,9 @@
 //!
 //! | the client's user | the client |
 //! |---|---|
-//! | is unchanged, or has gained a second password | is unaffected |
+//! | is unchanged | is unaffected |
 //! | has new permissions | gets them |
-//! | has a new password | must have sent the new one in its `CONNECT` |
+//! | has other passwords | must have sent one of them in its `CONNECT` |
 //! | is removed, or in another account | is closed without an error, and reconnects |
 //!
 //! nats-server reauthenticates every client on each reload. It repeats bcrypt comparisons, and
@@ -62,8 +62,8 @@ impl Directory {
             return None;
         }
         let (Some(users), Some(old_users)) = (self.rules.users(), previous.rules.users()) else {
-            let keeps_all = self.rules.accepts_credentials_of(&previous.rules);
-            return keeps_all.then(BTreeSet::new);
+            let is_same = self.rules.admits_same_clients(&previous.rules);
+            return is_same.then(BTreeSet::new);
         };
 
         let mut changed = BTreeSet::new();
@@ -103,15 +103,16 @@ impl Directory {
             }
         }
 
-        if self.rules.accepts_credentials_of(&previous.rules)
+        if self.rules.admits_same_clients(&previous.rules)
             && self.proxy_required == previous.proxy_required
         {
             return ReloadVerdict::Unchanged;
         }
 
-        // A single user with other credentials counts as removed, as in nats-server. At the end of
-        // a rotation, however, the clients that use the remaining password stay.
-        if self.rules.keeps_a_password_of(&previous.rules) {
+        if self
+            .rules
+            .keeps_single_user(&attempt.connect.user, &previous.rules)
+        {
             return ReloadVerdict::Reauthenticate;
         }
 
@@ -138,7 +139,7 @@ impl Directory {
         let meets_restrictions = user.config.allows_connection_type(attempt.connection_type)
             && !self.lacks_certificate_for(user)
             && (!user.config.proxy_required || used_proxy);
-        if !user.accepts_credentials_of(old_user) || !meets_restrictions {
+        if user.config.credentials != old_user.config.credentials || !meets_restrictions {
             return ReloadVerdict::Reauthenticate;
         }
         ReloadVerdict::Changed(self.deny_callout_requests(user.identity.clone()))

@@ -67,7 +67,7 @@ pub fn admits_server(
     let is_match = match Password::new(&login.password).compare(password) {
         Comparison::Match => true,
         Comparison::Mismatch => false,
-        Comparison::Deferred(check) => check.run(),
+        Comparison::Deferred(check) => check.run().is_some(),
     };
     is_match && login.user == user
 }

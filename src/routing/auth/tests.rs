@@ -60,7 +60,7 @@ fn granted(directory: &Directory, json: &str) -> Option<Identity> {
         Verdict::CheckToken(..) => panic!("there is no issuer"),
         Verdict::Granted(identity) => Some(identity),
         Verdict::Rejected(_) => None,
-        Verdict::CheckPassword(check, identity) => check.run().then_some(identity),
+        Verdict::CheckPassword(check, identity) => check.run().map(|_| identity),
     }
 }
 
@@ -368,7 +368,7 @@ fn who_has_not_come_as_is_wanted_now_is_asked_again() {
     };
     for (after, signature, expected) in [
         (options(bob(), &both), "", "same"),
-        (options(rotating("new", "b"), &both), "", "changed"),
+        (options(rotating("new", "b"), &both), "", "unproven"),
         (options(rotating("new", "other"), &both), "", "unproven"),
         (options(by(ConnectionType::Standard), &both), "", "changed"),
         (options(by(ConnectionType::Mqtt), &both), "", "unproven"),

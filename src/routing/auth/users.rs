@@ -174,15 +174,6 @@ impl Users {
 }
 
 impl User {
-    /// Whether all credentials that `old` accepted are still valid. Checking a hashed password
-    /// again would pause its client.
-    pub(super) fn accepts_credentials_of(&self, old: &User) -> bool {
-        match (&self.method, &old.method) {
-            (AuthMethod::Password(new), AuthMethod::Password(old)) => new.includes(old),
-            _ => self.config.credentials == old.config.credentials,
-        }
-    }
-
     fn new(user: &model::User, name: UserName) -> User {
         let method = match &user.credentials {
             Credentials::Password { password, .. } => AuthMethod::Password(Password::new(password)),

@@ -25,6 +25,8 @@ pub(super) struct Mailbox {
     has_more: bool,
     /// The number of reloads not yet reported as done.
     unreported_reloads: u32,
+    /// Whether the supervisor is waiting for [`Report::Revalidated`].
+    owes_revalidated: bool,
     /// Whether the supervisor is still waiting for [`Report::StoppedAccepting`].
     owes_stopped_accepting: bool,
     /// Dropping this signals to the supervisor that [`Directive::StopStreams`] is done.
@@ -37,6 +39,7 @@ impl Mailbox {
             directives,
             has_more: false,
             unreported_reloads: 0,
+            owes_revalidated: false,
             owes_stopped_accepting: false,
             stop_streams_done: None,
         }
@@ -207,9 +210,17 @@ impl Pump {
             && !shard.is_reloading()
             && !shard.has_open_parcels()
         {
+            if shard.is_revalidating() {
+                self.mailbox.owes_revalidated = true;
+                self.report(Report::Revalidating);
+            }
             for _ in 0..std::mem::take(&mut self.mailbox.unreported_reloads) {
                 self.report(Report::Reloaded);
             }
+        }
+        if self.mailbox.owes_revalidated && !shard.is_revalidating() {
+            self.mailbox.owes_revalidated = false;
+            self.report(Report::Revalidated);
         }
 
         // The listeners are closed once the kernel has reported the last accepted connection.

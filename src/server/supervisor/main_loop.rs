@@ -119,6 +119,13 @@ impl Broker<'_> {
                     }
                 }
                 Ok(Message::Report(Report::Reloaded(shard))) => self.handle_shard_reloaded(shard),
+                Ok(Message::Report(Report::Revalidating(shard))) => {
+                    self.revalidation.shards.insert(shard);
+                }
+                Ok(Message::Report(Report::Revalidated(shard))) => {
+                    self.revalidation.shards.remove(shard);
+                    self.report_finished_reloads();
+                }
                 Ok(Message::Report(Report::StoppedAccepting(_))) => {
                     if self.lame_duck.listeners_closed() {
                         self.send_to_all(|| Directive::LameDuck);

@@ -71,7 +71,7 @@ use lame_duck::LameDuckState;
 use listening::{OpenListeners, TlsBlocks};
 use pinning::Pinning;
 use process_files::PortsFile;
-use reload::{Reloading, Running};
+use reload::{Reloading, Revalidation, Running};
 use service_manager::ServiceManager;
 use signals::Inbox;
 use std::cell::RefCell;
@@ -160,6 +160,7 @@ struct Broker<'a> {
     deferred: VecDeque<Message>,
     running: Running,
     reloading: Option<Reloading>,
+    revalidation: Revalidation,
     operator_mode: Option<OperatorMode>,
     /// The thread for external lookups. `None` until the options first need it. Until then,
     /// `unstarted_lookups` holds what it needs to start.

@@ -4,8 +4,10 @@
 //!    loading certificates. A reload that fails here has changed nothing, and reports the reason.
 //! 2. The main thread then updates what it owns: files and the log.
 //! 3. Shard 0 gets the new settings, and tells the other shards to close clients if there are too
-//!    many. When it has finished, the other shards get the settings. The reload is logged once the
-//!    last shard has finished.
+//!    many. When it has finished, the other shards get the settings.
+//! 4. Clients whose credentials have changed are checked again, which is slow for bcrypt hashes.
+//!    The reload is reported only after that, so no withdrawn password outlasts the report. Further
+//!    reloads do not wait for this step.
 //!
 //! Invariants
 //! - Only one reload runs at a time. All requests that arrive in the meantime are coalesced into
@@ -25,7 +27,7 @@ use crate::system::ReloadReply;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::oneshot;
-use trunkline_base::ids::ShardId;
+use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::log::Level;
 use trunkline_configuration::config::language::ConfigError;
 use trunkline_configuration::config::{FileRequest, Identity, Jetstream, Options};
@@ -77,6 +79,23 @@ pub(super) struct Reloading {
     /// Set if only account tokens or the topology changed. Holds the work that waits for the
     /// change.
     waiters: Option<Vec<(Waiter, LoadResult)>>,
+}
+
+/// The checks of connected clients that reloads have caused.
+#[derive(Debug, Default)]
+pub(super) struct Revalidation {
+    /// The shards on which such checks are in progress.
+    pub(super) shards: ShardSet,
+    /// The reloads that are reported when the checks have ended, oldest first.
+    reloads: Vec<AppliedReload>,
+}
+
+/// A reload that has reached all shards.
+#[derive(Debug)]
+struct AppliedReload {
+    /// The digest of its file, as shown in the log.
+    digest: String,
+    requesters: Vec<ReloadReply>,
 }
 
 /// A configuration that is ready to take effect.
@@ -186,14 +205,31 @@ impl Broker<'_> {
     pub(super) fn finish_reload(&mut self, requesters: Vec<ReloadReply>) {
         let file = self.running.settings.options.config_file.as_ref();
         let digest = file.map_or_default(|file| format!("({})", file.digest));
-        self.info(format!("Reloaded server configuration {digest}"));
+        let reload = AppliedReload { digest, requesters };
+        self.revalidation.reloads.push(reload);
+        self.report_finished_reloads();
+    }
 
-        if let Some(monitor) = &self.monitor {
-            // `false` means that the reload was not rejected.
-            monitor.record_reload(false);
+    /// Reports the reloads that have reached all shards, unless clients are still being checked.
+    pub(super) fn report_finished_reloads(&mut self) {
+        if !self.revalidation.shards.is_empty() || self.revalidation.reloads.is_empty() {
+            return;
         }
-        respond(requesters, &Ok(()));
-        self.service_manager.ready();
+
+        for reload in std::mem::take(&mut self.revalidation.reloads) {
+            self.info(format!("Reloaded server configuration {}", reload.digest));
+            if let Some(monitor) = &self.monitor {
+                // `false` means that the reload was not rejected.
+                monitor.record_reload(false);
+            }
+            respond(reload.requesters, &Ok(()));
+        }
+
+        // If a further reload is under way, the service manager waits for that one.
+        let is_reloading = matches!(self.reloading, Some(Reloading { waiters: None, .. }));
+        if !is_reloading {
+            self.service_manager.ready();
+        }
     }
 
     /// Passes the new configuration to the monitor, once it is in effect on all shards.

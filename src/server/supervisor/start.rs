@@ -6,7 +6,7 @@ use super::lame_duck::LameDuckState;
 use super::listening::{DisplaySocket, OpenListeners, TlsBlocks};
 use super::peer_info::Ports;
 use super::pinning::Pinning;
-use super::reload::Running;
+use super::reload::{Revalidation, Running};
 use super::service_manager::ServiceManager;
 use super::signals::Inbox;
 use super::threads::OpenStore;
@@ -174,6 +174,7 @@ impl<'a> Broker<'a> {
                 watchers: Watchers::new(&tls.watched),
             },
             reloading: None,
+            revalidation: Revalidation::default(),
             operator_mode,
             lookups: None,
             unstarted_lookups: None,
@@ -430,6 +431,8 @@ impl<'a> Broker<'a> {
                     | Message::Report(
                         Report::Alive(_)
                         | Report::Reloaded(_)
+                        | Report::Revalidating(_)
+                        | Report::Revalidated(_)
                         | Report::StoppedAccepting(_)
                         | Report::LameDuckDone(_)
                         | Report::LoadAccountForLogin(..)

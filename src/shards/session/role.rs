@@ -16,6 +16,7 @@ use super::status::ServerStatus;
 use crate::grants::AssetInfoCache;
 use crate::message::ShardMessage;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::FailureTable;
@@ -207,6 +208,9 @@ impl Context<'_> {
 pub struct Requests {
     /// Checks for logins and grants, which other threads must perform.
     pub checks: Vec<(ConnectionId, Check)>,
+    /// Each connected client whose credentials are being checked again holds a clone of this. The
+    /// reference count is therefore right however its session ends.
+    pub(crate) revalidations: Arc<()>,
     /// The cache of stream and consumer metadata for grants.
     pub asset_info: AssetInfoCache,
     /// The shard's rejections, drops and other failures.

@@ -656,6 +656,11 @@ impl Shard {
         self.jobs.is_reloading()
     }
 
+    /// Whether the credentials of a connected client are being checked again after a reload.
+    pub fn is_revalidating(&self) -> bool {
+        Arc::strong_count(&self.common.requests.revalidations) > 1
+    }
+
     /// Closes clients, the newest first, until there are no more than `max_clients`.
     pub fn limit_clients(&mut self, max_clients: usize) {
         self.jobs.surplus = Surplus::new(max_clients, &self.connections);

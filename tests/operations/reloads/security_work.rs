@@ -1,6 +1,6 @@
 //! Rotating a password or adding grants causes no outage, and a reload reports its outcome.
 
-use crate::support::actors::{TEST_TIMEOUT, join_as, knock};
+use crate::support::actors::{TEST_TIMEOUT, join_as, knock, subscribe};
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
 use crate::support::{Folder, Launch, Server};
@@ -76,6 +76,24 @@ fn a_single_user_rotates_its_password() {
     assert_eq!(server.reload(&config("new")), Ok(true));
     old.expect_line("-ERR 'Authorization Violation'");
     new.sync().expect("the client stays");
+}
+
+#[test]
+fn a_removed_hash_receives_nothing_once_the_reload_is_reported() {
+    let config = |password: &str, cost| {
+        let hash = bcrypt::hash(password, cost).expect("a hash");
+        format!(
+            "authorization {{ users: [ {{ user: admin, password: p }}, {{ user: app, password: '{hash}' }} ] }}"
+        )
+    };
+    let server = start(&config("old", 4));
+    let mut admin = join_as(server.address(), "admin", "p");
+    let mut old = join_as(server.address(), "app", "old");
+    subscribe(&mut old, "news 1");
+
+    assert_eq!(server.reload(&config("new", 9)), Ok(true));
+    admin.send(b"PUB news 0\r\n\r\n").expect("the server reads");
+    old.expect_line("-ERR 'Authorization Violation'");
 }
 
 #[test]

@@ -23,7 +23,7 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_routing::auth::{
     CalloutRequest, Check, CheckResult, CheckWaiter, Delegation, Directory, Identity, LoginFailure,
-    OIDC_TOKEN_BYTES_MAX, Rejection, ReloadVerdict, UserName, Verdict,
+    OIDC_TOKEN_BYTES_MAX, Rejection, ReloadVerdict, UserName, Verdict, VerifiedPassword,
 };
 
 /// How much longer a session waits than its callout does, so that the callout reports why the login
@@ -40,6 +40,8 @@ pub(super) struct Login {
     pub(super) expiry: (MonoTime, CloseReason),
     /// The check in flight. No input is handled while there is one.
     check: Option<Box<PendingCheck>>,
+    /// The result of the last successful hash comparison.
+    verified: VerifiedPassword,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,8 @@ struct PendingCheck {
     timeout_failure: LoginFailure,
     /// Dropping this handle cancels the check.
     _waiter: Arc<CheckWaiter>,
+    /// Held by a revalidation, to keep its reload from being reported as complete.
+    _revalidation: Option<Arc<()>>,
 }
 
 /// What the session is waiting for, with the state that it needs to resume.
@@ -99,6 +103,7 @@ impl Login {
             deadline: None,
             expiry: (MonoTime::NEVER, CloseReason::UserExpired),
             check: None,
+            verified: VerifiedPassword::default(),
         }
     }
 }
@@ -214,6 +219,11 @@ impl Client {
 
         match verdict {
             Verdict::Granted(identity) => self.handle_authenticated(identity, purpose, context),
+            Verdict::CheckPassword(check, identity)
+                if check.is_settled_by(&self.login.verified) =>
+            {
+                self.handle_authenticated(identity, purpose, context)
+            }
             Verdict::CheckPassword(mut check, identity) => {
                 check.set_origin(self.user.endpoint.address.origin_key());
                 let awaited = Awaited::Password(identity, Arc::clone(directory));
@@ -348,11 +358,13 @@ impl Client {
         purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
+        let is_revalidation = purpose == CheckPurpose::Revalidation;
         self.login.check = Some(Box::new(PendingCheck {
             awaited,
             purpose,
             timeout_failure: check.timeout_failure(),
             _waiter: waiter,
+            _revalidation: is_revalidation.then(|| Arc::clone(&context.requests.revalidations)),
         }));
         self.intake.start_check();
         context.requests.checks.push((self.user.endpoint.id, check));
@@ -378,13 +390,15 @@ impl Client {
             // repeats. A revalidation has no deadline, so its failure is final.
             (
                 Awaited::Password(_, old_directory),
-                CheckResult::Password(false) | CheckResult::Token(Err(_)),
+                CheckResult::Password(None) | CheckResult::Token(Err(_)),
             ) if purpose != CheckPurpose::Revalidation
                 && !Arc::ptr_eq(directory, &old_directory) =>
             {
                 self.authenticate_client(purpose, context)
             }
-            (Awaited::Password(identity, old_directory), CheckResult::Password(is_correct)) => {
+            (Awaited::Password(identity, old_directory), CheckResult::Password(verified)) => {
+                let is_correct = verified.is_some();
+                self.login.verified = verified.unwrap_or_default();
                 self.handle_password_result(&identity, &old_directory, is_correct, purpose, context)
             }
             (Awaited::Password(identity, old_directory), CheckResult::Token(Ok(()))) => {

@@ -4,6 +4,7 @@ use super::Driven;
 use std::time::Duration;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{Auth, Secret};
+use trunkline_routing::auth::{CheckResult, VerifiedPassword};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -20,9 +21,8 @@ fn a_second_connect_has_the_time_limit_too() {
     let connect = "CONNECT {\"auth_token\":\"t\",\"verbose\":false}\r\n";
     let id = driven.connect();
     driven.say(id, connect);
-    driven
-        .shard
-        .handle_check_result(id, trunkline_routing::auth::CheckResult::Password(true));
+    let is_correct = CheckResult::Password(Some(VerifiedPassword::default()));
+    driven.shard.handle_check_result(id, is_correct);
     driven.wait(3 * SECOND);
     assert_eq!(driven.heard(id), "PING\r\n");
     driven.say(id, connect);
