@@ -88,6 +88,8 @@ pub(super) struct Revalidation {
     pub(super) shards: ShardSet,
     /// The reloads that are reported when the checks have ended, oldest first.
     reloads: Vec<AppliedReload>,
+    /// Whether the latest reload was rejected. It may be later than those in `reloads`.
+    is_latest_rejected: bool,
 }
 
 /// A reload that has reached all shards.
@@ -143,16 +145,18 @@ impl Broker<'_> {
         }
 
         self.service_manager.reloading();
-        match self.prepare_reload() {
+        let prepared = self.prepare_reload();
+        self.revalidation.is_latest_rejected = prepared.is_err();
+        if let Some(monitor) = &self.monitor {
+            monitor.record_reload(prepared.is_err());
+        }
+
+        match prepared {
             Ok(prepared) => self.apply_reload(prepared, requesters),
             Err(reason) => {
                 let text = format!("Failed to reload server configuration: {reason}");
                 self.log(Level::Error, text);
-                if let Some(monitor) = &self.monitor {
-                    // `true` means that the reload was rejected.
-                    monitor.record_reload(true);
-                }
-                self.service_manager.reload_rejected();
+                self.notify_service_manager();
                 respond(requesters, &Err(reason));
             }
         }
@@ -218,16 +222,21 @@ impl Broker<'_> {
 
         for reload in std::mem::take(&mut self.revalidation.reloads) {
             self.info(format!("Reloaded server configuration {}", reload.digest));
-            if let Some(monitor) = &self.monitor {
-                // `false` means that the reload was not rejected.
-                monitor.record_reload(false);
-            }
             respond(reload.requesters, &Ok(()));
         }
+        self.notify_service_manager();
+    }
 
-        // If a further reload is under way, the service manager waits for that one.
-        let is_reloading = matches!(self.reloading, Some(Reloading { waiters: None, .. }));
-        if !is_reloading {
+    /// Reports the outcome of the latest reload, unless any reload is still in progress.
+    fn notify_service_manager(&self) {
+        let is_distributing = matches!(self.reloading, Some(Reloading { waiters: None, .. }));
+        if is_distributing || !self.revalidation.reloads.is_empty() {
+            return;
+        }
+
+        if self.revalidation.is_latest_rejected {
+            self.service_manager.reload_rejected();
+        } else {
             self.service_manager.ready();
         }
     }

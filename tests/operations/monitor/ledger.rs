@@ -1,7 +1,7 @@
 //! Each message is accounted for, and lost work is a trouble with its count and its cause.
 
 use crate::operations::monitor::metrics::samples;
-use crate::support::actors::TEST_TIMEOUT;
+use crate::support::actors::{TEST_TIMEOUT, join_as};
 use crate::support::clock::FakeClock;
 use crate::support::http::get;
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -305,6 +305,28 @@ fn a_rejected_reload_raises_an_alert_until_one_succeeds() {
 
     assert!(server.reload("max_payload: 50").expect("it answers"));
     assert!(wait_until(TEST_TIMEOUT, || alerts(&server).is_empty()));
+}
+
+#[test]
+fn an_earlier_reload_that_ends_later_keeps_the_alert_of_a_rejected_one() {
+    let config = |cost| {
+        let hash = bcrypt::hash("p", cost).expect("a hash");
+        format!("authorization {{ users: [ {{ user: app, password: '{hash}' }} ] }}")
+    };
+    let launch = Launch::trunkline(2).flags(["-m", "-1"]);
+    let server = launch.config_line(&config(4)).start();
+    let server = server.expect("the server starts");
+    let _client = join_as(server.address(), "app", "p");
+
+    // This reload waits for the comparison of the client's password with the new hash.
+    server.write_config(&config(9));
+    server.signal("HUP").expect("the server runs");
+    assert!(server.logs_within("Reloaded: authorization users", TEST_TIMEOUT));
+    server.write_config("max_payload: 5x");
+    server.signal("HUP").expect("the server runs");
+
+    assert!(wait_until(TEST_TIMEOUT, || server.reloads().len() == 2));
+    assert_alert(&server, "reload_refused|||rejected a reload");
 }
 
 #[test]
